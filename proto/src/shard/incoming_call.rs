@@ -171,7 +171,7 @@ fn reservation_for(
         // The lost call that this one replaces, if any.
         replaces: initial.replaces,
         // The fallback response, which `create` adds.
-        end: Bytes::new(),
+        fallback_response: Bytes::new(),
     }
 }
 

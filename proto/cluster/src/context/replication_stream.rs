@@ -210,12 +210,6 @@ impl ReplicationStream {
         (!self.in_flight.is_empty()).then_some(self.pace.last)
     }
 
-    /// Returns the stream position of the next record.
-    #[must_use]
-    pub(crate) fn position(&self) -> u64 {
-        self.next
-    }
-
     /// Notes that a record was added to a batch.
     pub(crate) fn sent(&mut self, sent: InFlight) {
         self.in_flight.push_back(sent);

@@ -88,11 +88,6 @@ impl<HeldOutput> Gate<HeldOutput> {
         oldest.map(|held| (held.output, held.since))
     }
 
-    /// Returns whether the oldest output was caused only by a timer.
-    pub(crate) fn next_is_by_timer(&self) -> bool {
-        self.held.front().is_some_and(|oldest| oldest.by_timer)
-    }
-
     /// Returns whether an output was caused only by a timer. Such outputs are always the last.
     pub(crate) fn has_by_timer(&self) -> bool {
         self.held.back().is_some_and(|last| last.by_timer)
