@@ -304,6 +304,6 @@ mod tests {
         stream.down();
         assert_eq!(stream.poll_key(), None);
         stream.up(2);
-        assert_eq!((stream.position(), stream.poll_key()), (0, Some(key(7))));
+        assert_eq!((stream.next, stream.poll_key()), (0, Some(key(7))));
     }
 }
