@@ -99,7 +99,7 @@ impl Exercise {
             Frame::Release(_) => self.releases += 1,
             Frame::Claim(_) => self.claims += 1,
             Frame::Promise(_) => self.promises += 1,
-            Frame::ClaimRejection(refuse) => match refuse.refusal {
+            Frame::ClaimRejection(refuse) => match refuse.reason {
                 RejectionReason::Alive { .. } => self.refused_alive += 1,
                 RejectionReason::Promised { .. } => self.refused_promised += 1,
                 RejectionReason::Owner { .. } => self.refused_owner += 1,

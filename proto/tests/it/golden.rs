@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use callring_proto::base::rng;
 use callring_proto::wire::{
-    DecodeError, Frame, Greeting, HEADER_BYTES, HELLO_HEAD_BYTES, VERSION, decode, encode,
+    DecodeError, Greeting, HEADER_BYTES, HELLO_HEAD_BYTES, VERSION, decode, encode,
 };
 use rand::RngExt as _;
 

@@ -659,8 +659,8 @@ fn fenced_owner_that_is_asked_to_take_over_does_not_find_itself_silent() {
         epoch: 2,
         owner: member(1),
     };
-    let standing = LocateResult::Owner { ballot };
-    world.inject(1, 0, &Frame::Located(Located { key, standing }));
+    let result = LocateResult::Owner { ballot };
+    world.inject(1, 0, &Frame::Located(Located { key, result }));
     world.inject(1, 0, &Frame::TakeOver(TakeOver { key, ballot }));
     world.advance(5 * SECOND);
     let silent = world.summary(0).silent;
@@ -688,8 +688,8 @@ fn owner_that_is_fenced_while_it_awaits_a_new_verdict_sends_no_500() {
             epoch: 2,
             owner: member(1),
         };
-        let standing = LocateResult::Owner { ballot };
-        world.inject(1, 0, &Frame::Located(Located { key, standing }));
+        let result = LocateResult::Owner { ballot };
+        world.inject(1, 0, &Frame::Located(Located { key, result }));
         let sent = world.advance(15 * SECOND);
         assert!(!sent.contains("500"), "{healed_ms} ms: {sent}");
     }

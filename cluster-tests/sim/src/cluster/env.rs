@@ -208,7 +208,7 @@ impl Env {
                 is_forming || self.nodes.get(*node).is_some_and(NodeInstance::is_serving);
             let is_reached = self.reaches_endpoints(*node) && !self.plan.is_edge(*node);
             let metadata = &self.nodes.all[*node].metadata;
-            is_running && is_reached && !metadata.draining && !metadata.recovery.waits()
+            is_running && is_reached && !metadata.draining && !metadata.recovery.is_waiting()
         };
         Vec::from_iter((0..self.plan.nodes).filter(is_ready))
     }

@@ -21,7 +21,7 @@ use callring_base::time::{Duration, Instant};
 pub const LATE_JOIN: Duration = Duration::from_mins(5);
 
 /// The nodes with a store that were members at the last write, and have not rejoined.
-/// `last.lives` has their incarnations at that time.
+/// `last.incarnations` has their incarnations at that time.
 #[must_use]
 pub fn missing_nodes(last: &LastMembership, view: &View) -> Vec<NodeId> {
     let is_back = |node: NodeId| view.live().any(|info| info.known && info.id.node == node);
