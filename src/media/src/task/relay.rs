@@ -22,7 +22,6 @@ use callring_runtime::util::locked;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::stored::relay::decode_payload;
 use crate::engine::{Engine, EngineId, EngineSession, Engines, MediaError};
 use crate::prompt::PromptCache;
 use crate::prompt::player::{self, Player};

@@ -4,4 +4,4 @@
 //! never change, and new state needs a tagged extension field.
 
 mod memo;
-pub(super) mod relay;
+mod relay;

@@ -1,6 +1,5 @@
-//! The layouts of a [`RelayMemo`] and of the relay task's payload.
+//! The layout of a [`RelayMemo`].
 
-use callring_apps::b2bua::media_relay::{RelayContext, RelayRequest};
 use callring_proto::base::extension::Suffix;
 
 use crate::task::relay::RelayMemo;
@@ -29,18 +28,8 @@ impl RelayMemo {
     }
 }
 
-pub(crate) fn decode_payload(payload: &[u8]) -> postcard::Result<(RelayRequest, RelayContext)> {
-    let (request, mut suffix) = Suffix::split(payload)?;
-    let mut context: RelayContext = suffix.section()?.unwrap_or_default();
-    let fields = suffix.finish()?;
-    context.is_optional = fields.get(RelayContext::IS_OPTIONAL)?.unwrap_or(false);
-    Ok((request, context))
-}
-
 #[cfg(test)]
 mod tests {
-    use callring_apps::b2bua::media_relay::RelayOp;
-
     use super::*;
 
     #[test]
@@ -53,27 +42,6 @@ mod tests {
         assert_eq!(caller(&golden[..2]), Ok(None));
         for cut in [1, 3, 4] {
             assert!(caller(&golden[..cut]).is_err(), "{cut} bytes");
-        }
-    }
-
-    #[test]
-    fn damaged_context_is_not_taken_for_an_absent_one() {
-        let request = RelayRequest {
-            memo: Vec::new(),
-            number: 1,
-            deed: RelayOp::Attend,
-        };
-        let context = RelayContext {
-            is_monitored: true,
-            ..RelayContext::default()
-        };
-        let original = postcard::to_stdvec(&request).unwrap().len();
-        let payload = postcard::to_stdvec(&(request, &context)).unwrap();
-        let read = |length| decode_payload(&payload[..length]).map(|(_, context)| context);
-        assert_eq!(read(payload.len()), Ok(context));
-        assert_eq!(read(original), Ok(RelayContext::default()));
-        for cut in original + 1..payload.len() {
-            assert!(read(cut).is_err(), "{cut} bytes");
         }
     }
 }
