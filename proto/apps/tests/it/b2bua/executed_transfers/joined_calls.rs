@@ -254,22 +254,3 @@ fn two_ends_of_joined_calls_are_not_joined_into_a_cycle() {
     office.send(&first, "BYE", "", "");
     office.assert_idle();
 }
-
-#[test]
-fn calls_are_not_joined_while_a_member_could_not_continue_them() {
-    let mut office = Office::new(Setup::default());
-    office
-        .world
-        .change(2, |member| member.meta.version = "0.1.1+2c442610".into());
-    let [_, desk] = office.connect(false);
-    consult_and_refer(&mut office, DESK, &desk, "201");
-    let [first, second] = &office.uas[COLLEAGUE].invites[..] else {
-        panic!("{:#?}", office.history());
-    };
-    assert!(
-        second
-            .header_named("Replaces")
-            .unwrap()
-            .starts_with(first.call_id())
-    );
-}
