@@ -34,7 +34,7 @@ pub use join::join;
 pub use partition::partition;
 pub use rolling::rolling;
 pub use sites::{sites, sites_with};
-pub use takeover::{mixed, takeover, zones};
+pub use takeover::{takeover, zones};
 
 /// The wire rules that may be broken on an overloaded machine. There, a member without CPU for tens
 /// of milliseconds counts as silent, and other members send on its behalf from their own addresses.

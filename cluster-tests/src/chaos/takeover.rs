@@ -21,15 +21,6 @@ pub fn takeover(options: &Options) -> Report {
     run(options, NodeSpec::default().times(5))
 }
 
-/// Runs the takeover experiment with every other node limited to wire version 2.
-pub fn mixed(options: &Options) -> Report {
-    let spec = |n: usize| NodeSpec {
-        wire_max: n.is_multiple_of(2).then_some(2),
-        ..NodeSpec::default()
-    };
-    run(options, (0..5).map(spec).collect())
-}
-
 /// Kills all nodes of one zone at once. The calls must survive on their replicas in the other zone.
 pub fn zones(options: &Options) -> Report {
     let mut report = Report::default();

@@ -28,8 +28,6 @@ pub struct NodeSpec {
     pub no_seeds: bool,
     /// The membership preset: `local`, `lan` or `wan`.
     pub membership: &'static str,
-    /// Limits the wire version that the node supports.
-    pub wire_max: Option<u16>,
     /// The replication factor.
     pub copies: u8,
     /// The `ack` policy: which replicas must acknowledge a state before SIP output is released.
@@ -84,7 +82,6 @@ impl Default for NodeSpec {
             tcp: false,
             no_seeds: false,
             membership: "lan",
-            wire_max: None,
             copies: 2,
             ack: "one",
             when: None,
@@ -186,7 +183,6 @@ impl NodeSpec {
             format!("[cluster]\nlisten = \"{fabric}\"\nseeds = {seeds:?}\npki = {pki:?}\n"),
             format!("membership = {:?}\n", self.membership),
             string_line("advertise", addresses.advertise),
-            line("wire_max", self.wire_max),
             format!("[replication]\ncopies = {}\n", self.copies),
             format!("ack = {:?}\n", self.ack),
             string_line("when", self.when),

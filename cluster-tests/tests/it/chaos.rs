@@ -37,11 +37,6 @@ fn next_request_triggers_takeover_on_lossy_links() {
 }
 
 #[test]
-fn next_request_triggers_takeover_with_mixed_versions() {
-    chaos::mixed(&SMALL).expect_clean();
-}
-
-#[test]
 fn calls_survive_zone_failure() {
     chaos::zones(&SMALL).expect_clean();
 }

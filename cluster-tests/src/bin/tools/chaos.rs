@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use cluster_tests::chaos::{self, Options, Report};
 use cluster_tests::test_cluster::Impairment;
 
-const USAGE: &str = "usage: fire count|hold|slow|takeover|rolling|partition|join|mixed|zones|\
+const USAGE: &str = "usage: fire count|hold|slow|takeover|rolling|partition|join|zones|\
 sites|sites-one|siege|soak [--calls N] [--rate R] [--repeats K] [--fault-s S] [--delay-ms D] \
 [--loss P] [--seed S] [--lenient]";
 
@@ -21,7 +21,6 @@ fn full_size(name: &str) -> Option<(Experiment, Options)> {
     // Calls, rate, repetitions and the seconds of the fault.
     let (experiment, [calls, rate, repeats, fault_s]): (Experiment, _) = match name {
         "takeover" | "slow" => (chaos::takeover, [1_000, 200, 5, 60]),
-        "mixed" => (chaos::mixed, [1_000, 200, 5, 60]),
         "zones" => (chaos::zones, [1_000, 200, 1, 60]),
         "count" => (chaos::count, [1_000, 50, 50, 60]),
         "hold" => (chaos::hold, [10_000, 200, 20, 60]),
@@ -46,7 +45,7 @@ fn full_size(name: &str) -> Option<(Experiment, Options)> {
         impairment: (name == "slow").then(|| Impairment::new(20, 5)),
         seed: 1,
         // The latency targets assume a network without loss.
-        strict: !matches!(name, "slow" | "mixed"),
+        strict: name != "slow",
     };
     Some((experiment, options))
 }
