@@ -8,6 +8,7 @@
 //! Nothing here imports from an application.
 
 pub(crate) mod balance;
+mod dial_plan;
 pub(crate) mod dialler;
 pub(crate) mod dialog_id;
 pub(crate) mod dialog_lookup;
@@ -18,19 +19,18 @@ pub mod peers;
 mod placement;
 pub mod route_webhook;
 mod router;
-mod routes;
 pub mod template;
 mod transfer_rules;
 
+pub use self::dial_plan::{
+    DialPlan, DryRun, DryRunTarget, Hook, Matches, REGISTERED, Route, RouteLabel, RouteRejection,
+    Routes, SkippedRoute, TestCall,
+};
 pub use self::dialler::FailoverPolicy;
 pub use self::header_policy::{AddressField, HeaderPolicy, is_reserved};
 pub use self::peers::Peer;
 pub use self::placement::PlacementRule;
 pub use self::router::{Balance, FarmOptions, Plan, Redirects, RouteOptions, Router};
-pub use self::routes::{
-    DialPlan, DryRun, DryRunTarget, Hook, Matches, REGISTERED, Route, RouteLabel, RouteRejection,
-    Routes, SkippedRoute, TestCall,
-};
 pub use self::transfer_rules::{PassedTransfers, TransferRules};
 
 /// The name of the application that bridges a route's calls.
