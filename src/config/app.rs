@@ -12,9 +12,8 @@ use std::time::Duration;
 
 use callring_apps::b2bua::auto_relay::AutoRelay;
 use callring_apps::b2bua::media_relay::Relay;
-use callring_apps::media_commands::MediaProfile;
 use callring_apps::remote::Remote;
-use callring_apps::routing::{DialPlan, FarmOptions, RouteOptions, Router as _, Routes};
+use callring_apps::routing::{DialPlan, Router as _, RoutingConfig};
 use callring_apps::{Answer, AnswerOptions, B2bua};
 use callring_media::engine::EngineConfig;
 use callring_proto::app::pbx_rules::PbxRules;
@@ -49,22 +48,7 @@ pub struct AppConfig {
     /// The remote applications.
     pub remotes: Vec<RemoteConfig>,
     /// The peers that may call, and the routes.
-    pub routes: Routes,
-    /// The `name` of each route.
-    pub(super) route_names: Vec<Option<String>>,
-    /// The options of the routes that treat their targets as a *farm* of equivalent servers, with
-    /// `balance`, `on_lost` or `hold`.
-    pub(super) farms: Vec<FarmOptions>,
-    /// The failover and transfer options of the routes that have any, by the route's index.
-    pub(super) route_options: BTreeMap<usize, RouteOptions>,
-    /// The peers with `transfers = "execute"`.
-    pub(super) transferring_peers: BTreeSet<String>,
-    /// The peers and routes with `transfers = "pass"`.
-    pub(super) passed_transfers: callring_apps::routing::PassedTransfers,
-    /// The peers with `media_profile`.
-    pub(super) media_profiles: BTreeMap<String, MediaProfile>,
-    /// The routes with `media = "direct"`, each by its name or else its number.
-    pub(super) direct_routes: BTreeSet<String>,
+    pub routing: RoutingConfig,
     /// The cluster-wide periodic tasks.
     pub tasks: Vec<TaskConfig>,
     /// The media servers.
@@ -81,14 +65,10 @@ pub struct AppConfig {
     pub shares: Quotas,
     /// The credentials that callring presents to peers.
     pub logins: Vec<PeerLogin>,
-    /// The peers with `advertise_refer = false`, to which callring sends Allow without REFER.
-    pub(super) refer_hidden: Vec<String>,
     /// The users who can authenticate; `None` disables digest authentication.
     pub users: Option<UsersFile>,
     /// The webhooks for the phones of a PBX, if there are no `users`.
     pub(super) pbx_urls: RegistrarUrls,
-    /// The settings that callring applies in place of a peer's servers, by peer.
-    pub(super) pbx_rules: BTreeMap<String, PbxRules>,
 }
 
 impl AppKind {
@@ -115,7 +95,7 @@ impl AppConfig {
     pub fn serves(&self, kind: AppKind) -> bool {
         self.kind == kind
             || self
-                .routes
+                .routing
                 .routes
                 .iter()
                 .any(|route| route.app.is_some_and(|name| kind.is_named(name)))
@@ -123,7 +103,7 @@ impl AppConfig {
 
     /// Whether any route bridges its calls to targets.
     pub(crate) fn has_b2bua_route(&self) -> bool {
-        let mut routes = self.routes.routes.iter();
+        let mut routes = self.routing.routes.iter();
         routes.any(|route| AppKind::B2bua.is_named(route.app.unwrap_or(self.kind.name())))
     }
 
@@ -137,9 +117,9 @@ impl AppConfig {
             }
         };
 
-        for route in &self.routes.routes {
+        for route in &self.routing.routes {
             add(
-                route.ask.as_ref().map(|hook| &hook.url),
+                route.webhook.as_ref().map(|webhook| &webhook.url),
                 ServiceKind::Routing,
             );
         }
@@ -169,7 +149,7 @@ impl AppConfig {
             .flow_wait(self.flow_wait)
             .minority(self.minority)
             .registrar_urls(self.registrar_urls().clone())
-            .with_pbx_rules(self.pbx_rules.clone())
+            .with_pbx_rules(self.pbx_rules())
             .shares(self.shares.clone());
 
         if let Some(users) = &self.users {
@@ -190,19 +170,19 @@ impl AppConfig {
         options.media_address = media_address.unwrap_or(options.media_address);
 
         // Unless new calls can reach `b2bua`, it gets no routes and `answer` gets no peers.
-        let (peers, routes) = if self.serves(AppKind::B2bua) {
-            (self.routes.clone(), dial_plan.clone())
+        let b2bua_plan = if self.serves(AppKind::B2bua) {
+            dial_plan.clone()
         } else {
-            Default::default()
+            DialPlan::default()
         };
 
-        let answer = Answer::new(options).with_peers(peers);
-        let b2bua = B2bua::new(routes);
+        let answer = Answer::new(options).with_peers(b2bua_plan.clone());
+        let b2bua = B2bua::new(b2bua_plan);
         let relaying_b2bua = Relay(b2bua.clone());
         let apps = if self.media.is_empty() {
             self.apps_with(answer, b2bua, dial_plan)
         } else {
-            let b2bua = AutoRelay::new(b2bua, self.direct_routes.clone());
+            let b2bua = AutoRelay::new(b2bua, self.direct_routes());
             self.apps_with(answer, b2bua, dial_plan)
         };
         apps.with(relaying_b2bua)
@@ -239,19 +219,38 @@ impl AppConfig {
     /// Whether the dial plan must select the application of each call. Otherwise the default
     /// application gets every call.
     fn needs_dial_plan(&self) -> bool {
-        let checks_callers = !self.routes.peers.is_empty() || !self.routes.open;
-        let has_routes = !self.routes.routes.is_empty();
+        let checks_callers = !self.routing.peers.is_empty() || !self.routing.open;
+        let has_routes = !self.routing.routes.is_empty();
         self.serves(AppKind::B2bua) || checks_callers || has_routes || self.users.is_some()
+    }
+
+    /// Returns the routes with `media = "direct"`, each by its name or else its number.
+    pub(super) fn direct_routes(&self) -> BTreeSet<String> {
+        let routes = self.routing.routes.iter().enumerate();
+        routes
+            .filter(|(_, route)| route.has_direct_media)
+            .map(|(position, route)| route.name_or_number(position))
+            .collect()
+    }
+
+    /// Returns the PBX rules of the peers that have any, by name.
+    fn pbx_rules(&self) -> BTreeMap<String, PbxRules> {
+        let peers = self.routing.peers.iter();
+        peers
+            .filter(|peer| peer.pbx_rules != PbxRules::default())
+            .map(|peer| (peer.rules.name.clone(), peer.pbx_rules.clone()))
+            .collect()
     }
 
     /// Omits REFER from the Allow header for the peers with `advertise_refer = false`.
     fn with_refer_hidden(&self, apps: Apps, dial_plan: &DialPlan) -> Apps {
-        if self.refer_hidden.is_empty() {
+        let peers = self.routing.peers.iter().filter(|peer| peer.hides_refer);
+        let names = Vec::from_iter(peers.map(|peer| peer.rules.name.clone()));
+        if names.is_empty() {
             return apps;
         }
 
         let dial_plan = dial_plan.clone();
-        let names = self.refer_hidden.clone();
         apps.hide_refer_from(move |source| {
             let peer = dial_plan
                 .peer_from(source)
@@ -282,12 +281,6 @@ impl AppConfig {
 
     /// Indexes the routes for calls.
     pub(super) fn dial_plan(&self) -> DialPlan {
-        DialPlan::new(self.routes.clone())
-            .with_names(&self.route_names)
-            .with_farms(self.farms.clone())
-            .with_route_options(self.route_options.clone())
-            .with_media_profiles(self.media_profiles.clone())
-            .with_transferring_peers(self.transferring_peers.clone())
-            .with_passed_transfers(self.passed_transfers.clone())
+        DialPlan::new(self.routing.clone())
     }
 }

@@ -4,7 +4,6 @@
 //! permitted callers depend on the listeners. Each table is therefore validated on its own first,
 //! and the references afterwards.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use callring_apps::AnswerOptions;
@@ -18,7 +17,7 @@ use super::keys::{self, replication, sip};
 use super::raw::RawConfig;
 use super::raw_route::RawRoute;
 use super::routing::{self, RouteDefaults};
-use super::{keywords, peer_credentials, periodic};
+use super::{farm, keywords, pbx_rules, peer, peer_credentials, periodic, route_options};
 use crate::registrar::config::PeerUser;
 
 pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListener]) -> AppConfig {
@@ -47,7 +46,12 @@ pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListene
         apps: &apps,
         has_when: replication::WHEN.given(raw).is_some(),
     };
-    let routes = routing::validate(&raw.peers, &raw.routes, defaults, &mut check.problems);
+    let mut routing = routing::validate(&raw.peers, &raw.routes, defaults, &mut check.problems);
+    let has_engines = !raw.media.is_empty();
+    farm::validate(check, &raw.routes, has_engines, &mut routing, kind);
+    route_options::validate(check, &raw.routes, &mut routing, kind);
+    peer::validate_options(check, &raw.peers, has_engines, &mut routing.peers);
+    pbx_rules::validate(check, &raw.peers, &mut routing.peers, sip);
 
     let peer_users = raw.peers.iter().map(|peer| PeerUser {
         user: peer.user.as_ref(),
@@ -57,18 +61,10 @@ pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListene
         kind,
         remotes,
         answer: answer(check, raw),
-        farms: super::farm::validate(check, &raw.routes, !raw.media.is_empty(), &routes, kind),
-        route_options: super::route_options::validate(check, &raw.routes, &routes, kind),
-        media_profiles: super::peer::media_profiles(check, raw),
-        direct_routes: direct_routes(&raw.routes),
-        transferring_peers: super::peer::peers_executing_transfers(check, &raw.peers),
-        passed_transfers: super::route_options::passed_transfers(&raw.peers, &raw.routes),
-        pbx_rules: super::pbx_rules::validate(check, &raw.peers, &routes.peers, sip),
         pbx_urls: raw
             .registrar
-            .urls_without_users(check, routing::has_pbx(&routes)),
-        routes,
-        route_names: raw.routes.iter().map(RawRoute::name).collect(),
+            .urls_without_users(check, routing::has_pbx(&routing)),
+        routing,
         tasks: periodic::validate(&raw.tasks, &mut check.problems),
         media: callring_media::engine::config::validate(check, &raw.media),
         session_expires: session_expires(check, raw),
@@ -76,7 +72,6 @@ pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListene
         minority: replication::MINORITY.value(check, raw),
         shares: super::limits::quotas(check, raw),
         logins: peer_credentials::validate_logins(&raw.peers, &mut check.problems),
-        refer_hidden: super::peer::peers_without_refer(&raw.peers, &mut check.problems),
         users: raw.registrar.validate(check, peer_users),
     };
 
@@ -137,14 +132,13 @@ fn set_twiml_domain(app: &mut AppConfig) {
 
 /// Lets the routes authenticate the registrar's users, and adds the domain to each peer's `user`.
 fn apply_users(app: &mut AppConfig) {
-    // `asks` means that unknown callers get a digest challenge.
-    app.routes.asks = app.users.is_some();
+    app.routing.challenges_unknown = app.users.is_some();
     let Some(users) = &app.users else {
         return;
     };
 
-    app.routes.domains.clone_from(&users.domains);
-    for peer in &mut app.routes.peers {
+    app.routing.domains.clone_from(&users.domains);
+    for peer in &mut app.routing.peers {
         peer.user = peer.user.take().map(|user| users.qualify(&user));
     }
 }
@@ -179,11 +173,11 @@ fn apply_open(check: &mut Validator, raw: &RawConfig, sip: &[SipListener], app: 
 /// Applies `open` on a node that routes no call to `b2bua`.
 fn apply_open_without_b2bua(check: &mut Validator, raw: &RawConfig, app: &mut AppConfig) {
     let lists_callers = app.users.is_some() || !raw.peers.is_empty();
-    app.routes.open = keys::app::OPEN
+    app.routing.open = keys::app::OPEN
         .given(raw)
         .map_or(!lists_callers, |open| open.value);
 
-    let admits_nobody = !app.routes.open && !lists_callers;
+    let admits_nobody = !app.routing.open && !lists_callers;
     if admits_nobody && let Some(open) = keys::app::OPEN.given(raw) {
         let text = "every caller gets 403, because there is no [[peer]] and no user may call; \
                     add one, or remove `open = false`";
@@ -202,7 +196,7 @@ fn apply_open_with_b2bua(
     let has_users = app.users.is_some();
     // With only loopback listeners, every caller is local.
     let is_local_only = exposed.is_none() && raw.peers.is_empty() && !has_users;
-    app.routes.open = keys::app::OPEN.value(raw) || is_local_only;
+    app.routing.open = keys::app::OPEN.value(raw) || is_local_only;
 
     check
         .problems
@@ -221,19 +215,9 @@ fn apply_open_with_b2bua(
     }
 }
 
-/// Returns the routes with `media = "direct"`, each by its name or else its number.
-fn direct_routes(raw_routes: &[RawRoute]) -> BTreeSet<String> {
-    let is_direct = |route: &RawRoute| route.media.iter().any(|media| media.value == "direct");
-    (1_usize..)
-        .zip(raw_routes)
-        .filter(|(_, route)| is_direct(route))
-        .map(|(number, route)| route.name().unwrap_or_else(|| number.to_string()))
-        .collect()
-}
-
 /// Assigns the routes with `media = "relay"` to the relaying application.
 fn assign_relay_routes(check: &mut Validator, raw_routes: &[RawRoute], app: &mut AppConfig) {
-    for (raw, route) in raw_routes.iter().zip(&mut app.routes.routes) {
+    for (raw, route) in raw_routes.iter().zip(&mut app.routing.routes) {
         let relays = check.choice(
             raw.media.as_ref(),
             &[("auto", false), ("direct", false), ("relay", true)],

@@ -166,7 +166,7 @@ mod tests {
         let change = change(&[("old@", "new@"), ("'a'", "'a'\nzone = 'z'")]);
         assert_eq!(change.changed, ["[[route]]"]);
         assert_eq!(change.restart, ["[node] zone"]);
-        assert!(format!("{:?}", change.config.app.routes).contains("new@"));
+        assert!(format!("{:?}", change.config.app.routing).contains("new@"));
         let zone = change.settings.iter().find(|setting| setting.key == "zone");
         assert_eq!(change.config.zone, "");
         assert_eq!(zone.unwrap().value, "");
@@ -200,7 +200,7 @@ mod tests {
     fn listener_change_does_not_create_an_open_relay() {
         let peer = "[[peer]]\nname = 'pbx'\nsources = ['192.0.2.7']\n";
         let change = change(&[("192.0.2.1", "127.0.0.1"), (peer, "")]);
-        assert!(!change.config.app.routes.open && change.changed.is_empty());
+        assert!(!change.config.app.routing.open && change.changed.is_empty());
         let waits = ["[[peer]]", "[[sip.listener]]", "[app] open"];
         assert_eq!(change.restart, waits);
     }

@@ -1,6 +1,6 @@
 //! Converts between the configuration's keywords and the enum values that they stand for.
 
-use callring_apps::routing::Redirects;
+use callring_apps::routing::{Redirects, Transfers};
 use callring_proto::cluster::policy::ReplicateFrom;
 use callring_runtime::node::Scope;
 
@@ -17,7 +17,8 @@ pub(super) const WHEN: [(&str, ReplicateFrom); 2] = [
     ("early", ReplicateFrom::Early),
 ];
 /// `transfers` of a route or a peer: whether they are executed.
-pub(super) const TRANSFERS: [(&str, bool); 2] = [("pass", false), ("execute", true)];
+pub(super) const TRANSFERS: [(&str, Transfers); 2] =
+    [("pass", Transfers::Pass), ("execute", Transfers::Execute)];
 
 /// `redirects` of a route.
 pub(super) const REDIRECTS: [(&str, Redirects); 2] =

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use callring_apps::routing::template::with_sample_values;
-use callring_apps::routing::{REGISTERED, Route, RouteOptions, Routes, peers};
+use callring_apps::routing::{Peer, Route, Transfers, peers};
 use callring_proto::app::Method;
 use callring_runtime::config_reader::Validator;
 
@@ -18,23 +18,17 @@ use super::routing::is_registered;
 /// The values of `auth`, each with whether the route's servers authenticate the sender.
 const AUTH: [(&str, bool); 2] = [("callring", false), ("server", true)];
 
-/// Sets the hashing, authentication and proxying in `options`. A route is proxied if its servers
+/// Sets the hashing, authentication and proxying in `route`. A route is proxied if its servers
 /// authenticate the sender, or if it matches a method other than INVITE and MESSAGE.
-pub(super) fn validate(
-    check: &mut Validator,
-    raw: &RawRoute,
-    route: &Route,
-    routes: &Routes,
-    options: &mut RouteOptions,
-) {
-    options.hash_on = hash_key(check, raw, route);
-    options.server_authenticates = check.choice(raw.options.auth.as_ref(), &AUTH, false);
+pub(super) fn validate(check: &mut Validator, raw: &RawRoute, route: &mut Route, peers: &[Peer]) {
+    route.hash_on = hash_key(check, raw, route);
+    route.server_authenticates = check.choice(raw.options.auth.as_ref(), &AUTH, false);
 
     let methods = &route.matches.methods;
     let is_proxied = |method: &Method| !matches!(method, Method::Invite | Method::Message);
-    options.is_proxy = options.server_authenticates || methods.iter().any(is_proxied);
+    route.is_proxy = route.server_authenticates || methods.iter().any(is_proxied);
 
-    if options.is_proxy
+    if route.is_proxy
         && let Some(url) = &raw.url
     {
         let text = "a webhook routes only the INVITE and MESSAGE requests of known senders; \
@@ -43,25 +37,26 @@ pub(super) fn validate(
     }
 
     if let Some(auth) = &raw.options.auth
-        && options.server_authenticates
-        && options.executes_transfers
+        && route.server_authenticates
+        && route.transfers == Transfers::Execute
     {
         let text = "with transfers = \"execute\", the server could not check where a phone \
                     transfers a call; remove `transfers`";
         check.error(auth, text);
     }
 
-    if options.server_authenticates || methods.contains(&Method::Register) {
-        check_servers(check, raw, routes);
+    if route.server_authenticates || methods.contains(&Method::Register) {
+        check_servers(check, raw, peers);
     }
+}
 
-    let reaches_phones = |route: &Route| route.to.iter().any(|to| to == REGISTERED);
+/// Warns of a route that matches REGISTER, in a table without a route to the phones.
+pub(super) fn warn_of_unreachable_phones(check: &mut Validator, raw: &RawRoute) {
     if let Some(given) = raw
         .matches
         .methods
         .iter()
         .find(|method| method.value == "REGISTER")
-        && !routes.routes.iter().any(reaches_phones)
     {
         let text = "the servers cannot reach the phones that register; add a route from their \
                     peer with to = [\"registered\"]";
@@ -94,7 +89,7 @@ fn hash_key(check: &mut Validator, raw: &RawRoute, route: &Route) -> Option<Stri
 
 /// Checks that all targets are servers of the same peer. Only that peer may later call the phones
 /// that register through this route.
-fn check_servers(check: &mut Validator, raw: &RawRoute, routes: &Routes) {
+fn check_servers(check: &mut Validator, raw: &RawRoute, peers: &[Peer]) {
     let mut names = BTreeSet::new();
     for target in &raw.to {
         if is_registered(&target.value) {
@@ -105,7 +100,7 @@ fn check_servers(check: &mut Validator, raw: &RawRoute, routes: &Routes) {
         }
 
         let sample = with_sample_values(&target.value);
-        let Some(peer) = peers::peer_for_target(&routes.peers, &sample) else {
+        let Some(peer) = peers::peer_for_target(peers, &sample) else {
             let text = "callring must know this server to accept its requests to the phones; add \
                         it to `address` of a [[peer]]";
             check.error(target, format!("{}: {text}", target.value));

@@ -21,18 +21,17 @@ use super::raw_peer::{RawPbx, RawPeer};
 /// all of them.
 const USERS_MAX: usize = 1_000;
 
-/// Returns the rules of the peers that have any, by name.
+/// Sets the PBX rules of each peer.
 pub(super) fn validate(
     check: &mut Validator,
     raw_peers: &[RawPeer],
-    peers: &[Peer],
+    peers: &mut [Peer],
     sip: &[SipListener],
-) -> BTreeMap<String, PbxRules> {
+) {
     let has_tls = sip
         .iter()
         .any(|listener| listener.transport == Transport::Tls);
 
-    let mut by_name = BTreeMap::new();
     for (raw, peer) in raw_peers.iter().map(|raw| &raw.pbx).zip(peers) {
         check_count(check, &raw.keep_transport);
         if let Some(given) = raw.keep_transport.first()
@@ -43,7 +42,7 @@ pub(super) fn validate(
             check.warn(given, text);
         }
 
-        let rules = PbxRules {
+        peer.pbx_rules = PbxRules {
             local_networks: raw
                 .local_networks
                 .iter()
@@ -60,12 +59,7 @@ pub(super) fn validate(
                 .as_ref()
                 .and_then(|given| tls_server(check, given)),
         };
-        if rules != PbxRules::default() {
-            by_name.insert(peer.rules.name.clone(), rules);
-        }
     }
-
-    by_name
 }
 
 /// Validates the `permit` of a route.

@@ -6,14 +6,14 @@
 //! route targets that lie within its `sources`. Host names of both kinds share one list of
 //! `PeerName`s, in which `called` marks those that callring sends to.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use callring_apps::media_commands::MediaProfile;
 use callring_apps::routing::template::with_sample_values;
-use callring_apps::routing::{Peer, Route};
+use callring_apps::routing::{Peer, Route, Transfers};
 use callring_proto::app::{PeerName, PeerRules};
 use callring_proto::base::flow::Transport;
 use callring_proto::sip::Uri;
@@ -24,8 +24,8 @@ use callring_runtime::config_reader::address::is_host;
 use callring_runtime::config_reader::{Problem, Sourced, Validator, in_range, networks};
 use ipnet::IpNet;
 
+use super::keywords;
 use super::peer_credentials::registration;
-use super::raw::RawConfig;
 use super::raw_peer::RawPeer;
 
 /// The longest peer name in characters. The name is part of a call's state, and so is replicated
@@ -43,6 +43,12 @@ const UDP_MAX_MAX: u64 = 65_507;
 pub(super) const ADDRESSES_MAX: usize = 32;
 /// The default SIP port (RFC 3261 19.1.2).
 const SIP_PORT: u16 = 5_060;
+/// The values of `media_profile`.
+const MEDIA_PROFILES: [(&str, Option<MediaProfile>); 3] = [
+    ("any", None),
+    ("rtp", Some(MediaProfile::Rtp)),
+    ("srtp", Some(MediaProfile::Srtp)),
+];
 
 /// Validates the peers, and rejects duplicate names.
 pub(super) fn validate_peers(raw_peers: &[RawPeer], problems: &mut Vec<Problem>) -> Vec<Peer> {
@@ -63,63 +69,36 @@ pub(super) fn validate_peers(raw_peers: &[RawPeer], problems: &mut Vec<Problem>)
     peers
 }
 
-/// Returns the names of the peers with `advertise_refer = false`.
-pub(super) fn peers_without_refer(
-    raw_peers: &[RawPeer],
-    problems: &mut Vec<Problem>,
-) -> Vec<String> {
-    let mut names = Vec::new();
-    for raw in raw_peers {
-        let Some(given) = raw.advertise_refer.as_ref().filter(|given| !given.value) else {
-            continue;
-        };
-
-        if raw.sources.is_empty() && (raw.user.is_some() || raw.is_registered()) {
-            let text = "this setting needs `sources` if the peer has `user` or `registered`";
-            problems.push(given.problem(text));
-        }
-        names.extend(value_of(raw.name.as_ref()));
-    }
-
-    names
-}
-
-/// Returns the names of the peers with `transfers = "execute"`.
-pub(super) fn peers_executing_transfers(
+/// Sets `transfers`, `media_profile` and `advertise_refer` in the peers.
+pub(super) fn validate_options(
     check: &mut Validator,
     raw_peers: &[RawPeer],
-) -> BTreeSet<String> {
-    let mut names = BTreeSet::new();
-    for raw in raw_peers {
-        let executes = check.choice(raw.transfers.as_ref(), &super::keywords::TRANSFERS, false);
-        if executes {
-            names.extend(value_of(raw.name.as_ref()));
+    has_engines: bool,
+    peers: &mut [Peer],
+) {
+    for (raw, peer) in raw_peers.iter().zip(peers) {
+        peer.transfers = check.choice(
+            raw.transfers.as_ref(),
+            &keywords::TRANSFERS,
+            Transfers::Auto,
+        );
+
+        if let Some(given) = &raw.media_profile {
+            peer.media_profile = check.choice(Some(given), &MEDIA_PROFILES, None);
+            if peer.media_profile.is_some() && !has_engines {
+                let text = "converting media needs a media server; add a [[media]] table";
+                check.error(given, text);
+            }
+        }
+
+        if let Some(given) = raw.advertise_refer.as_ref().filter(|given| !given.value) {
+            peer.hides_refer = true;
+            if raw.sources.is_empty() && (raw.user.is_some() || raw.is_registered()) {
+                let text = "this setting needs `sources` if the peer has `user` or `registered`";
+                check.error(given, text);
+            }
         }
     }
-    names
-}
-
-/// Returns the `media_profile` of each peer that has one.
-pub(super) fn media_profiles(
-    check: &mut Validator,
-    config: &RawConfig,
-) -> BTreeMap<String, MediaProfile> {
-    let choices = [
-        ("any", None),
-        ("rtp", Some(MediaProfile::Rtp)),
-        ("srtp", Some(MediaProfile::Srtp)),
-    ];
-
-    let profile_of = |raw: &RawPeer| {
-        let given = raw.media_profile.as_ref()?;
-        let profile = check.choice(Some(given), &choices, None)?;
-        if config.media.is_empty() {
-            let text = "converting media needs a media server; add a [[media]] table";
-            check.problems.push(given.problem(text));
-        }
-        Some((value_of(raw.name.as_ref())?, profile))
-    };
-    config.peers.iter().filter_map(profile_of).collect()
 }
 
 /// Validates `sources`, and splits it into networks and host names.
@@ -230,6 +209,7 @@ fn validate_peer(raw: &RawPeer, problems: &mut Vec<Problem>) -> Peer {
         registered: raw.is_registered(),
         trusted: raw.trusted.as_ref().is_some_and(|trusted| trusted.value),
         accept: Sourced::values(&raw.accept),
+        ..Peer::default()
     }
 }
 
@@ -330,7 +310,7 @@ pub(super) fn find_addresses(
     let mut seen = HashSet::new();
     let targets: Vec<PeerTarget> = routes
         .iter()
-        .flat_map(|route| &route.to)
+        .flat_map(|route| &route.targets)
         .map(|target| with_sample_values(target))
         .filter_map(|target| parse_target(&target).ok())
         .filter(|target| seen.insert(target.to_string()))
@@ -550,7 +530,7 @@ mod tests {
             ("address = [\"192.0.2.7\"]", &["192.0.2.7:5060"]),
         ] {
             let config = load(&text(address)).expect("the settings are valid");
-            let found = config.app.routes.peers[0].rules.addresses.iter();
+            let found = config.app.routing.peers[0].rules.addresses.iter();
             let found: Vec<String> = found.map(ToString::to_string).collect();
             assert_eq!(found, expected);
         }
@@ -574,7 +554,7 @@ mod tests {
             ("address = ['sip:p.example;lr']", None),
         ] {
             let config = load(&format!("{PEER}{line}")).expect(line);
-            let rules = &config.app.routes.peers[0].rules;
+            let rules = &config.app.routing.peers[0].rules;
             assert_eq!(rules.route_to("sip:a@b").as_deref(), route);
         }
         assert_rejected(&[(
@@ -603,7 +583,7 @@ mod tests {
             ),
         ] {
             let config = load(&text(address)).expect("the settings are valid");
-            let found = config.app.routes.peers[0].rules.names.iter();
+            let found = config.app.routing.peers[0].rules.names.iter();
             let found = found.map(|name| format!("{} {}", name.uri, name.called));
             assert_eq!(found.collect::<Vec<_>>(), expected);
         }

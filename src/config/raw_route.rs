@@ -41,10 +41,6 @@ impl RawRoute {
     pub(super) fn has_destination(&self) -> bool {
         self.app.is_some() || self.url.is_some() || !self.to.is_empty()
     }
-
-    pub(super) fn name(&self) -> Option<String> {
-        self.name.as_ref().map(|name| name.value.clone())
-    }
 }
 
 pub(super) fn read_route(mut route: Section<'_, '_>) -> RawRoute {

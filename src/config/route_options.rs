@@ -1,18 +1,16 @@
 //! Validates the keys of a `[[route]]` for failover between its targets, for transfers
 //! and for the phones of a PBX.
 
-use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use callring_apps::routing::{PassedTransfers, Route, RouteOptions, Routes};
-use callring_runtime::config_reader::{Sourced, Validator, in_range};
+use callring_apps::routing::{FailoverPolicy, REGISTERED, Route, RoutingConfig, Transfers};
+use callring_runtime::config_reader::{Validator, in_range};
 
 use super::app::AppKind;
-use super::keywords;
-use super::raw_peer::RawPeer;
 use super::raw_route::RawRoute;
 use super::routing::is_b2bua;
+use super::{keywords, pbx_route, pbx_rules};
 
 /// The largest `progress_timeout_s`, which equals the largest `ring_timeout_s`.
 const PROGRESS_TIMEOUT_S_MAX: u64 = 3_600;
@@ -29,68 +27,53 @@ fn parse_statuses(text: &str) -> Option<RangeInclusive<u16>> {
     (300..700).contains(range.start()).then_some(range)
 }
 
-/// Returns the options of the routes that have any, by the route's index. `kind` is the node's
-/// default application.
+/// Sets these keys in the routes. `kind` is the node's default application.
 pub(super) fn validate(
     check: &mut Validator,
     raw_routes: &[RawRoute],
-    routes: &Routes,
+    routing: &mut RoutingConfig,
     kind: AppKind,
-) -> BTreeMap<usize, RouteOptions> {
-    let mut by_index = BTreeMap::new();
-    for (index, (raw, route)) in raw_routes.iter().zip(&routes.routes).enumerate() {
+) {
+    let mut targets = routing.routes.iter().flat_map(|route| &route.targets);
+    let reaches_phones = targets.any(|target| target == REGISTERED);
+
+    for (raw, route) in raw_routes.iter().zip(&mut routing.routes) {
         let keys = &raw.options;
-        let mut options = RouteOptions::default();
-        validate_failover(check, raw, route, &mut options);
-        options.executes_transfers =
-            check.choice(keys.transfers.as_ref(), &keywords::TRANSFERS, false);
-        options.is_emergency = keys.emergency.as_ref().is_some_and(|given| given.value);
-        options.permit = super::pbx_rules::permits(check, &keys.permit);
+        validate_failover(check, raw, route);
+        route.transfers = check.choice(
+            keys.transfers.as_ref(),
+            &keywords::TRANSFERS,
+            Transfers::Auto,
+        );
+        route.is_emergency = keys.emergency.as_ref().is_some_and(|given| given.value);
+        route.permit = pbx_rules::permits(check, &keys.permit);
 
         if is_b2bua(route, kind) {
-            super::pbx_route::validate(check, raw, route, routes, &mut options);
-        } else if options != RouteOptions::default()
-            || keys.auth.is_some()
-            || keys.hash_on.is_some()
-        {
+            pbx_route::validate(check, raw, route, &routing.peers);
+            if !reaches_phones {
+                pbx_route::warn_of_unreachable_phones(check, raw);
+            }
+        } else if has_b2bua_options(route) || keys.auth.is_some() || keys.hash_on.is_some() {
             let text = "only b2bua routes have `emergency`, `retry_on`, `retry_after_ringing`, \
                         `progress_timeout_s`, `transfers`, `permit`, `auth` and `hash_on`";
             check.problems.push(raw.problem(text));
         }
-
-        if options != RouteOptions::default() {
-            by_index.insert(index, options);
-        }
-    }
-
-    by_index
-}
-
-/// Returns the peers and routes with `transfers = "pass"`.
-pub(super) fn passed_transfers(raw_peers: &[RawPeer], raw_routes: &[RawRoute]) -> PassedTransfers {
-    let passes = |given: Option<&Sourced<String>>| given.is_some_and(|given| given.value == "pass");
-    let peers = raw_peers
-        .iter()
-        .filter(|raw| passes(raw.transfers.as_ref()))
-        .filter_map(|raw| Some(raw.name.as_ref()?.value.clone()));
-    let routes =
-        (0..raw_routes.len()).filter(|index| passes(raw_routes[*index].options.transfers.as_ref()));
-
-    PassedTransfers {
-        peers: peers.collect(),
-        routes: routes.collect(),
     }
 }
 
-/// Validates `retry_on`, `retry_after_ringing` and `progress_timeout_s` into `options`.
-fn validate_failover(
-    check: &mut Validator,
-    raw: &RawRoute,
-    route: &Route,
-    options: &mut RouteOptions,
-) {
+/// Returns whether the route requests a behaviour that only `b2bua` has.
+fn has_b2bua_options(route: &Route) -> bool {
+    route.failover != FailoverPolicy::default()
+        || route.rings_again
+        || route.is_emergency
+        || route.transfers == Transfers::Execute
+        || !route.permit.is_empty()
+}
+
+/// Validates `retry_on`, `retry_after_ringing` and `progress_timeout_s` into `route`.
+fn validate_failover(check: &mut Validator, raw: &RawRoute, route: &mut Route) {
     let keys = &raw.options;
-    let failover = &mut options.failover;
+    let failover = &mut route.failover;
 
     if let Some(entries) = &keys.retry_on {
         let mut ranges = Vec::new();
@@ -107,7 +90,7 @@ fn validate_failover(
     }
     let retries = keys.retry_after_ringing.as_ref().map(|given| given.value);
     failover.stops_after_ringing = retries == Some(false);
-    options.rings_again = retries == Some(true);
+    route.rings_again = retries == Some(true);
 
     let given = keys.progress_timeout_s.as_ref();
     let seconds = in_range(given, PROGRESS_TIMEOUT_S_MAX, &mut check.problems);

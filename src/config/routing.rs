@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use callring_apps::routing::template::with_sample_values;
 use callring_apps::routing::{
-    AddressField, HeaderPolicy, Hook, Matches, Peer, PlacementRule, Plan, REGISTERED, Route,
-    Routes, is_reserved, peers,
+    AddressField, HeaderPolicy, Matches, Peer, PlacementRule, Plan, REGISTERED, Route,
+    RouteWebhook, RoutingConfig, is_reserved, peers,
 };
 use callring_proto::app::Method;
 use callring_proto::cluster::policy::ReplicateFrom;
@@ -61,7 +61,7 @@ pub(super) fn validate(
     raw_routes: &[RawRoute],
     defaults: RouteDefaults<'_>,
     problems: &mut Vec<Problem>,
-) -> Routes {
+) -> RoutingConfig {
     let mut peers = validate_peers(raw_peers, problems);
     let names: HashSet<&str> = peers.iter().map(|peer| peer.rules.name.as_str()).collect();
     let mut routes: Vec<Route> = raw_routes
@@ -74,13 +74,11 @@ pub(super) fn validate(
     pings::enable_where_needed(raw_peers, &mut peers, raw_routes, &routes);
     trunks::narrow_routes(raw_peers, &peers, raw_routes, &mut routes, defaults.app);
 
-    // `app_validation` sets the last three fields, which depend on the listeners and the users.
-    Routes {
+    // `app_validation` sets the other fields, which depend on the listeners and the users.
+    RoutingConfig {
         routes,
         peers,
-        open: false,
-        asks: false,
-        domains: Vec::new(),
+        ..RoutingConfig::default()
     }
 }
 
@@ -135,18 +133,22 @@ fn validate_route(
             Duration::from_secs(seconds.into())
         });
 
+    // `farm` and `route_options` set the other fields, which depend on the peers.
     Route {
+        name: raw.name.as_ref().map(|name| name.value.clone()),
         matches,
-        to: Sourced::values(&raw.to),
+        targets: Sourced::values(&raw.to),
         ring_timeout,
         weights: weights(raw, problems),
         redirects: choice(raw.redirects.as_ref(), &keywords::REDIRECTS, problems)
             .unwrap_or_default(),
-        rules: header_policy(raw, problems),
-        ask: routing_webhook(raw, problems),
+        header_policy: header_policy(raw, problems),
+        webhook: routing_webhook(raw, problems),
         app: app.map(AppKind::name),
-        early: replicates_early,
-        wish: placement_rule(raw, problems),
+        replicates_early,
+        placement: placement_rule(raw, problems),
+        has_direct_media: raw.media.iter().any(|media| media.value == "direct"),
+        ..Route::default()
     }
 }
 
@@ -365,11 +367,11 @@ fn is_token(name: &str) -> bool {
 }
 
 /// Validates `url` and `url_timeout_ms`, which let a webhook choose the targets of each call.
-fn routing_webhook(raw: &RawRoute, problems: &mut Vec<Problem>) -> Option<Hook> {
+fn routing_webhook(raw: &RawRoute, problems: &mut Vec<Problem>) -> Option<RouteWebhook> {
     let millis = in_range(raw.url_timeout_ms.as_ref(), URL_TIMEOUT_MS_MAX, problems)
         .map_or(URL_TIMEOUT_MS, u64::from);
     let url = url(raw.url.as_ref(), problems)?;
-    Some(Hook {
+    Some(RouteWebhook {
         url,
         timeout: Duration::from_millis(millis),
     })
@@ -424,7 +426,7 @@ pub(super) fn is_b2bua(route: &Route, kind: AppKind) -> bool {
 pub(super) fn missing_targets(raw_routes: &[RawRoute], app: &AppConfig) -> Vec<Problem> {
     raw_routes
         .iter()
-        .zip(&app.routes.routes)
+        .zip(&app.routing.routes)
         .filter(|(_, route)| is_b2bua(route, app.kind))
         .filter(|(raw, _)| raw.to.is_empty() && raw.url.is_none())
         .map(|(raw, _)| raw.problem("`to` is missing, e.g. to = [\"sip:ivr@192.0.2.10\"]"))
@@ -432,14 +434,14 @@ pub(super) fn missing_targets(raw_routes: &[RawRoute], app: &AppConfig) -> Vec<P
 }
 
 /// Returns whether phones register at a server behind callring.
-pub(super) fn has_pbx(routes: &Routes) -> bool {
+pub(super) fn has_pbx(routing: &RoutingConfig) -> bool {
     let registers = |route: &Route| route.matches.methods.contains(&Method::Register);
-    routes.routes.iter().any(registers)
+    routing.routes.iter().any(registers)
 }
 
 /// Returns an error for each `registered:` target that the registrar cannot serve.
 pub(super) fn invalid_registered_targets(raw_routes: &[RawRoute], app: &AppConfig) -> Vec<Problem> {
-    let has_pbx = has_pbx(&app.routes);
+    let has_pbx = has_pbx(&app.routing);
     let mut problems = Vec::new();
 
     for target in raw_routes.iter().flat_map(|raw| &raw.to) {
@@ -486,7 +488,7 @@ pub(super) fn warnings(
     sip: &[SipListener],
 ) -> Vec<String> {
     let mut warnings = Vec::new();
-    for (raw, route) in raw_routes.iter().zip(&app.routes.routes) {
+    for (raw, route) in raw_routes.iter().zip(&app.routing.routes) {
         if !is_b2bua(route, app.kind) {
             let app_name = route.app.unwrap_or(app.kind.name());
             warn_of_ignored_keys(raw, app_name, &mut warnings);
@@ -560,7 +562,7 @@ fn warn_of_missing_listeners(
 /// Returns an error if `b2bua` has no route, or would be an open relay. `exposed` is the address of
 /// the first listener beyond loopback.
 pub(super) fn check_b2bua(app: &AppConfig, exposed: Option<&str>) -> Option<String> {
-    let routes = &app.routes;
+    let routing = &app.routing;
     if !app.has_b2bua_route() {
         return Some(
             "b2bua has no route; add a [[route]] with a target, e.g. to = \
@@ -570,7 +572,7 @@ pub(super) fn check_b2bua(app: &AppConfig, exposed: Option<&str>) -> Option<Stri
     }
 
     let listener = exposed?;
-    let has_callers = !routes.peers.is_empty() || routes.open || app.users.is_some();
+    let has_callers = !routing.peers.is_empty() || routing.open || app.users.is_some();
     if has_callers {
         return None;
     }

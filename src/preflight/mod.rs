@@ -51,7 +51,7 @@ pub async fn run_checks(config: &Config) -> Vec<Finding> {
         .sip
         .iter()
         .any(|listener| !listener.listen.ip().is_loopback());
-    findings.extend(applications::check(&app.remotes, exposed && app.routes.open).await);
+    findings.extend(applications::check(&app.remotes, exposed && app.routing.open).await);
     findings.extend(host::check(config));
 
     // The startup check finds some of the same errors as the checks above, but gives no remedy. It
@@ -101,7 +101,7 @@ fn check_callers(config: &Config) -> Option<Finding> {
         return None;
     }
 
-    let routes = &config.app.routes;
+    let routes = &config.app.routing;
     let exposed = config
         .sip
         .iter()

@@ -71,7 +71,7 @@ fn usable_transports(config: &Config) -> Vec<Transport> {
 /// Returns the URIs of peers and routes that have a host name or a transport. Hosts that contain a
 /// placeholder are skipped.
 fn uris_to_resolve(config: &Config) -> BTreeSet<String> {
-    let routes = &config.app.routes;
+    let routes = &config.app.routing;
     let peers = routes
         .peers
         .iter()
@@ -80,7 +80,7 @@ fn uris_to_resolve(config: &Config) -> BTreeSet<String> {
     let targets = routes
         .routes
         .iter()
-        .flat_map(|route| &route.to)
+        .flat_map(|route| &route.targets)
         .filter(|target| !target.starts_with(REGISTERED))
         .map(|target| without_user(target));
 

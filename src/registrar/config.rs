@@ -360,7 +360,7 @@ mod tests {
             let routes = load(&format!("{app}{users}"))
                 .expect("the settings are valid")
                 .app
-                .routes;
+                .routing;
             assert_eq!(
                 (routes.open, routes.asks),
                 (open, challenges),

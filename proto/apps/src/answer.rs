@@ -8,7 +8,6 @@
 //! zero until a signal sets it.
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::Arc;
 use std::time::Duration;
 
 use callring_app::{
@@ -18,7 +17,7 @@ use callring_sip::sdp::{Direction, Media};
 use serde::{Deserialize, Serialize};
 
 use crate::common::{check_limits, header_uri};
-use crate::routing::{Router as _, Routes};
+use crate::routing::{DialPlan, Router as _};
 
 /// The settings of an `[app]` of kind `answer`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,7 +50,7 @@ impl Default for AnswerOptions {
 #[derive(Clone, Debug, Default)]
 pub struct Answer {
     options: AnswerOptions,
-    peers: Arc<Routes>,
+    peers: DialPlan,
 }
 
 /// The per-call state of `Answer`.
@@ -120,15 +119,15 @@ impl Answer {
     pub fn new(options: AnswerOptions) -> Self {
         Self {
             options,
-            peers: Arc::default(),
+            peers: DialPlan::default(),
         }
     }
 
-    /// Counts calls against the limits of the peers in this table. Another application must have
+    /// Counts calls against the limits of the peers in this dial plan. Another application must have
     /// declared those peers.
     #[must_use]
-    pub fn with_peers(mut self, peers: Routes) -> Self {
-        self.peers = Arc::new(peers);
+    pub fn with_peers(mut self, peers: DialPlan) -> Self {
+        self.peers = peers;
         self
     }
 

@@ -23,15 +23,15 @@ pub mod template;
 mod transfer_rules;
 
 pub use self::dial_plan::{
-    DialPlan, DryRun, DryRunTarget, Hook, Matches, REGISTERED, Route, RouteLabel, RouteRejection,
-    Routes, SkippedRoute, TestCall,
+    DialPlan, DryRun, DryRunTarget, Matches, REGISTERED, Route, RouteLabel, RouteRejection,
+    RouteWebhook, RoutingConfig, SkippedRoute, TestCall,
 };
 pub use self::dialler::FailoverPolicy;
 pub use self::header_policy::{AddressField, HeaderPolicy, is_reserved};
 pub use self::peers::Peer;
 pub use self::placement::PlacementRule;
-pub use self::router::{Balance, FarmOptions, Plan, Redirects, RouteOptions, Router};
-pub use self::transfer_rules::{PassedTransfers, TransferRules};
+pub use self::router::{Balance, Plan, Redirects, Router};
+pub use self::transfer_rules::{TransferRules, Transfers};
 
 /// The name of the application that bridges a route's calls.
 pub(crate) const B2BUA_APP: &str = "b2bua";

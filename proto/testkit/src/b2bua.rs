@@ -36,9 +36,9 @@ pub fn route(invite: &Message, source: Source<'_>) -> Result<Plan, Reply> {
     Ok(Plan {
         targets,
         ring_timeout: SECOND * 20,
-        ask: (invite.request_uri() == "sip:asked@192.0.2.1")
-            .then(|| route_webhook::task(URL, SECOND, invite, (source.address, Some("carrier")))),
-        rules: rules(),
+        webhook: (invite.request_uri() == "sip:asked@192.0.2.1")
+            .then(|| route_webhook::task(URL, SECOND, invite, source.address, Some("carrier"))),
+        header_policy: rules(),
         ..Plan::default()
     })
 }

@@ -66,7 +66,7 @@ declare_keys! {
     const OPEN: Key<Boolean> = Key::boolean("open", false)
         .variable("CALLRING_OPEN")
         .flag("--open", |flags| texts(flags.open.then_some(true)))
-        .effective(|config| json!(config.app.routes.open))
+        .effective(|config| json!(config.app.routing.open))
         .reload(Reload::Rule)
         .shared();
 }

@@ -26,11 +26,11 @@ pub(super) fn enable_where_needed(
         let redials = raw.on_lost.iter().any(|given| given.value == "redial");
         let is_pbx = route.matches.methods.contains(&Method::Register)
             || raw.options.auth.iter().any(|given| given.value == "server");
-        redials || (is_pbx && route.to.len() > 1)
+        redials || (is_pbx && route.targets.len() > 1)
     };
     let names: HashSet<String> = std::iter::zip(raw_routes, routes)
         .filter(needs_pings)
-        .flat_map(|(_, route)| &route.to)
+        .flat_map(|(_, route)| &route.targets)
         .filter_map(|target| peer_for_target(peers, &with_sample_values(target)))
         .map(|peer| peer.rules.name.clone())
         .collect();

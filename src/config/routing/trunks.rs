@@ -30,7 +30,7 @@ pub(super) fn narrow_routes(
 
     let mut trunks = with_login.clone();
     for (raw, route) in raw_routes.iter().zip(&*routes) {
-        if !is_b2bua(route, kind) || route.to.iter().any(|target| is_registered(target)) {
+        if !is_b2bua(route, kind) || route.targets.iter().any(|target| is_registered(target)) {
             trunks.extend(raw.matches.peer.as_ref().map(|peer| peer.value.as_str()));
         }
     }
@@ -52,7 +52,7 @@ pub(super) fn narrow_routes(
 
         // Otherwise anybody who can call through the trunk could dial any number at it.
         if raw.matches.peer.is_none() {
-            let chosen_by_caller = route.to.iter().filter(|target| target.contains('$'));
+            let chosen_by_caller = route.targets.iter().filter(|target| target.contains('$'));
             route.matches.excluded_peers = chosen_by_caller
                 .filter_map(peer_of)
                 .filter(|peer| trunks.contains(peer))
@@ -65,7 +65,7 @@ pub(super) fn narrow_routes(
             let has_login = peer_of(target).is_some_and(|peer| with_login.contains(peer));
             has_login || (raw.from.is_some() && !is_registered(target))
         };
-        if raw.matches.methods.is_empty() && route.to.iter().any(needs_own_identity) {
+        if raw.matches.methods.is_empty() && route.targets.iter().any(needs_own_identity) {
             route
                 .matches
                 .methods

@@ -36,11 +36,11 @@ fn example_accepts_calls_from_an_unknown_source() {
     for text in [EXAMPLE, &single.join("\n")] {
         let app = super::load_file(text).unwrap().app;
         let choice = app
-            .routes
+            .routing
             .choose(&invite, IpAddr::from([198, 51, 100, 7]).into());
         assert_eq!(choice.map(|choice| choice.app), Ok(None));
         assert_eq!(app.kind, AppKind::Answer);
-        assert!(app.routes.peers.is_empty() && app.routes.routes.is_empty());
+        assert!(app.routing.peers.is_empty() && app.routing.routes.is_empty());
     }
 }
 
@@ -216,6 +216,6 @@ fn trunk_docs_examples_load_unchanged() {
         let config = loaded.unwrap_or_else(|problems| panic!("{text}\n{problems:?}"));
         let listens = |warning: &String| warning.starts_with("no SIP listener");
         assert!(config.warnings.iter().all(listens), "{text}");
-        assert!(!config.app.routes.peers.is_empty());
+        assert!(!config.app.routing.peers.is_empty());
     }
 }

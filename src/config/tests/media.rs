@@ -76,7 +76,7 @@ fn only_routes_with_direct_media_are_never_relayed() {
     let routes = routes.map(route).concat();
     let peer = "[[peer]]\nname = 'p'\nsources = ['10.0.0.9']";
     let config = load(&format!("{MEDIA}[app]\nkind = 'b2bua'\n{peer}\n{routes}")).unwrap();
-    assert_eq!(Vec::from_iter(&config.app.direct_routes), ["2", "lan"]);
+    assert_eq!(Vec::from_iter(config.app.direct_routes()), ["2", "lan"]);
 }
 
 #[test]

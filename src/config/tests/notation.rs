@@ -52,7 +52,7 @@ fn single_value_counts_as_a_list() {
         let text = format!(
             "[[peer]]\nname = 'x'\nsources = {sources}\n[[route]]\nto = {to}\nweights = {weights}"
         );
-        format!("{:?}", load_file(&text).unwrap().app.routes)
+        format!("{:?}", load_file(&text).unwrap().app.routing)
     };
     assert_eq!(
         routes("'192.0.2.0-192.0.2.3'", "'sip:a@192.0.2.1'", "1"),

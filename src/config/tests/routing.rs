@@ -1,5 +1,6 @@
 //! Tests that each mistake in a route is reported with its line and a remedy.
 
+use callring_apps::routing::Transfers;
 use callring_testkit::text::assert_starts_with;
 
 use super::load_file;
@@ -55,9 +56,10 @@ fn failover_and_transfer_options_reach_the_dial_plan() {
     let text = config("retry_on = [408, '5xx']\nretry_after_ringing = false");
     let loaded = Config::load(Some(("c", &text)), &Env::default(), &Flags::default());
     let app = loaded.unwrap().app;
-    let failover = &app.route_options[&0].failover;
+    let failover = &app.routing.routes[0].failover;
     assert_eq!(failover.retry_on, Some(vec![408..=408, 500..=599]));
-    assert!(failover.stops_after_ringing && app.transferring_peers.contains("p"));
+    assert!(failover.stops_after_ringing);
+    assert_eq!(app.routing.peers[0].transfers, Transfers::Execute);
 }
 
 #[test]
@@ -352,9 +354,9 @@ fn route_to_a_pbx_is_checked() {
     };
     let farm = "to = [\"sip:192.0.2.1\", \"sip:192.0.2.2\"]\n";
     let valid = file(&format!("{farm}auth = \"server\"\nbalance = \"hash\""));
-    let options = &load_file(&valid).unwrap().app.route_options[&0];
-    assert!(options.is_proxy && options.server_authenticates);
-    assert_eq!(options.hash_on.as_deref(), Some(""));
+    let route = &load_file(&valid).unwrap().app.routing.routes[0];
+    assert!(route.is_proxy && route.server_authenticates);
+    assert_eq!(route.hash_on.as_deref(), Some(""));
     let with = |keys: &str| format!("{farm}{keys}");
     for (keys, error) in [
         ("to = [\"sip:192.0.2.9\"]".to_owned(), "add it to `address`"),
@@ -391,7 +393,14 @@ fn only_an_explicit_pass_overrides_the_default_for_transfers() {
                 [[route]]\nmatch = { peer = 'unset' }\nto = 'sip:a@192.0.2.9'\n\
                 [[route]]\nto = 'sip:b@192.0.2.9'\ntransfers = 'pass'";
     let loaded = Config::load(Some(("c", text)), &Env::default(), &Flags::default());
-    let passed = loaded.unwrap().app.passed_transfers;
-    assert_eq!(Vec::from_iter(passed.peers), ["set"]);
-    assert_eq!(Vec::from_iter(passed.routes), [1]);
+    let routing = loaded.unwrap().app.routing;
+    let expected = [Transfers::Auto, Transfers::Pass];
+    assert_eq!(
+        Vec::from_iter(routing.peers.iter().map(|peer| peer.transfers)),
+        expected
+    );
+    assert_eq!(
+        Vec::from_iter(routing.routes.iter().map(|route| route.transfers)),
+        expected
+    );
 }

@@ -25,11 +25,11 @@ fn planned(text: &str, source: &str, extra: &str) -> Result<Plan, Reply> {
 
 fn planned_for(uri: &str, text: &str, source: &str, extra: &str) -> Result<Plan, Reply> {
     use callring::config::{Config, Env, Flags};
-    use callring_apps::routing::Router as _;
+    use callring_apps::routing::{DialPlan, Router as _};
 
     let text = format!("[app]\nkind = \"b2bua\"\n{text}");
     let config = Config::load(Some(("c.toml", &text)), &Env::default(), &Flags::default());
-    let routes = config.expect("a valid table").app.routes;
+    let dial_plan = DialPlan::new(config.expect("a valid table").app.routing);
     let invite = format!(
         "INVITE {uri} SIP/2.0\r\nVia: SIP/2.0/UDP h;branch=z9hG4bK1\r\n\
          From: \"A\" <sip:a@h>;tag=a\r\nTo: <sip:+4930123@192.0.2.1>\r\nCall-ID: c\r\n\
@@ -37,7 +37,7 @@ fn planned_for(uri: &str, text: &str, source: &str, extra: &str) -> Result<Plan,
     );
     let invite = Message::parse(invite.into()).expect("a valid message");
     let source: IpAddr = source.parse().expect("an address");
-    routes.route(&invite, source.into())
+    dial_plan.route(&invite, source.into())
 }
 
 #[test]
@@ -47,10 +47,10 @@ fn route_sets_weights_and_header_policy() {
                 drop = [\"X-Y\"], add = [\"X-Country: $1\"] }\n";
     let plan = planned(text, "192.0.2.7", "").expect("a plan");
     assert_eq!(plan.weights, [3, 1]);
-    assert_eq!(plan.rules.pass, ["X-*"]);
-    assert_eq!(plan.rules.drop, ["X-Y"]);
+    assert_eq!(plan.header_policy.pass, ["X-*"]);
+    assert_eq!(plan.header_policy.drop, ["X-Y"]);
     let added = ("X-Country".to_owned(), "49".to_owned());
-    assert_eq!(plan.rules.add, [added]);
+    assert_eq!(plan.header_policy.add, [added]);
 }
 
 #[test]

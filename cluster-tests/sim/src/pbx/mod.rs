@@ -9,14 +9,10 @@ mod outage;
 mod phone;
 mod server;
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use callring_apps::b2bua::B2bua;
-use callring_apps::routing::{
-    DialPlan, HeaderPolicy, Matches, Peer, PlacementRule, REGISTERED, Redirects, Route,
-    RouteOptions, Routes,
-};
+use callring_apps::routing::{DialPlan, Matches, Peer, REGISTERED, Route, RoutingConfig};
 use callring_observer::Exemption;
 use callring_proto::app::{Apps, PeerRules, TaskRun};
 use callring_proto::base::ids::MemberId;
@@ -75,38 +71,36 @@ pub(crate) struct PbxSite {
 fn dial_plan() -> DialPlan {
     let addresses = vec![Host::Servers.address(0), Host::Servers.address(1)];
     let route = |peer: Option<&str>, methods, to| Route {
-        redirects: Redirects::Pass,
         matches: Matches {
             peer: peer.map(str::to_owned),
             methods,
             ..Matches::default()
         },
-        to,
+        targets: to,
         ring_timeout: Duration::from_secs(20),
-        weights: Vec::new(),
-        rules: HeaderPolicy::default(),
-        ask: None,
-        app: None,
-        early: None,
-        wish: PlacementRule::default(),
+        is_proxy: true,
+        ..Route::default()
     };
 
     let servers = addresses
         .iter()
         .map(|address| format!("sip:{address}"))
         .collect();
-    let routes = Routes {
+    let routes = RoutingConfig {
         routes: vec![
             route(
                 Some("pbx"),
                 vec![Method::Options, Method::Notify],
                 vec![REGISTERED.into()],
             ),
-            route(
-                None,
-                vec![Method::Register, Method::Subscribe, Method::Options],
-                servers,
-            ),
+            Route {
+                server_authenticates: true,
+                ..route(
+                    None,
+                    vec![Method::Register, Method::Subscribe, Method::Options],
+                    servers,
+                )
+            },
         ],
         peers: vec![Peer {
             sources: vec![addresses[0].ip().into()],
@@ -118,16 +112,10 @@ fn dial_plan() -> DialPlan {
             },
             ..Peer::default()
         }],
-        ..Routes::default()
+        ..RoutingConfig::default()
     };
 
-    let options = [0, 1].map(|at| {
-        let mut options = RouteOptions::default();
-        options.is_proxy = true;
-        options.server_authenticates = at == 1;
-        (at, options)
-    });
-    DialPlan::new(routes).with_route_options(BTreeMap::from(options))
+    DialPlan::new(routes)
 }
 
 /// Whether a running node has the address of the dialog's next hop. docs/guarantees.md excludes a

@@ -9,9 +9,7 @@ use std::net::SocketAddr;
 
 use callring_apps::b2bua::B2bua;
 use callring_apps::b2bua::media_relay::Relay;
-use callring_apps::routing::{
-    DialPlan, FarmOptions, HeaderPolicy, Matches, Peer, PlacementRule, Redirects, Route, Routes,
-};
+use callring_apps::routing::{DialPlan, Matches, Peer, Route, RoutingConfig};
 use callring_observer::{Settings, Tap, by_to_user};
 use callring_proto::app::{Apps, PeerRules, TaskRun};
 use callring_proto::base::ids::{CallId, MemberId};
@@ -53,22 +51,18 @@ const fn is_relayed(plan: &Plan) -> bool {
 fn dial_plan() -> DialPlan {
     let addresses = Vec::from_iter((0..SERVERS).map(servers::address));
     let route = Route {
-        redirects: Redirects::Pass,
         matches: Matches {
             uri: Some(Regex::new("^sip:([^@]+)@").expect("a valid pattern")),
             ..Matches::default()
         },
-        to: addresses
+        targets: addresses
             .iter()
             .map(|address| format!("sip:$1@{address}"))
             .collect(),
         ring_timeout: Duration::from_secs(20),
         weights: vec![3, 2, 1],
-        rules: HeaderPolicy::default(),
-        ask: None,
-        app: None,
-        early: None,
-        wish: PlacementRule::default(),
+        redials: true,
+        ..Route::default()
     };
 
     let peer = |host: Host, rules| Peer {
@@ -82,18 +76,16 @@ fn dial_plan() -> DialPlan {
         options_interval: Some(Duration::from_secs(1)),
         ..PeerRules::default()
     };
-    let routes = Routes {
+    let routes = RoutingConfig {
         routes: vec![route],
         peers: vec![
             peer(Host::Callers, PeerRules::default()),
             peer(Host::Servers, farm),
         ],
-        ..Routes::default()
+        ..RoutingConfig::default()
     };
-    let mut options = FarmOptions::default();
-    options.redial = true;
 
-    DialPlan::new(routes).with_farms(vec![options])
+    DialPlan::new(routes)
 }
 
 impl Farm {

@@ -175,7 +175,7 @@ pub(super) fn dial_named_dialog(
     let task = router
         .route(invite, call.source())
         .ok()
-        .and_then(|plan| plan.ask);
+        .and_then(|plan| plan.webhook);
     // A caller is unverified if callring leaves its authentication to the route's servers.
     let is_unverified = challenges::is_unverified(router, call, invite);
     let Some(found) = found else {

@@ -17,8 +17,7 @@ use callring_sip::header::HeaderName;
 
 use super::state::Call;
 use crate::common::peer_table;
-use crate::routing::balance::is_load_balanced;
-use crate::routing::{FarmOptions, Plan, Router};
+use crate::routing::{Plan, Router};
 
 /// Returns the source of the caller's leg, whichever leg is the current one.
 fn caller_source<'a>(call: &Call<'a>) -> Source<'a> {
@@ -51,11 +50,10 @@ pub(super) fn is_unverified(router: &dyn Router, call: &Call<'_>, invite: &Messa
 pub(super) fn targets_of_retry(
     call: &Call<'_>,
     invite: &Message,
-    farm: &FarmOptions,
     plan: &Plan,
 ) -> Option<Vec<String>> {
     let credentials = digest_relay(call, invite).credentials()?;
-    if !credentials.is_retry && !is_load_balanced(farm, plan) {
+    if !credentials.is_retry && !plan.is_load_balanced() {
         return None;
     }
 
@@ -132,7 +130,7 @@ pub(super) fn on_response(
     }
 
     // Mark the challenges, so that the INVITE with credentials returns to this server.
-    let spreads = |plan| is_load_balanced(&router.farm_options(invite, source), &plan);
+    let spreads = |plan: Plan| plan.is_load_balanced();
     if is_challenged && (is_unverified || router.route(invite, source).is_ok_and(spreads)) {
         for (name, value) in &mut reply.headers {
             if is_challenge(HeaderName::from_bytes(name.as_bytes())) {

@@ -148,7 +148,7 @@ fn may_follow(
     // A route's webhook may reject the call, so its targets alone give no right.
     plan::invite_for(contact, forwarder, &Vec::new(), &[])
         .and_then(|request| router.route(&request, source).ok())
-        .is_some_and(|plan| plan.ask.is_none() && plan.targets.iter().any(is_contact))
+        .is_some_and(|plan| plan.webhook.is_none() && plan.targets.iter().any(is_contact))
 }
 
 /// Returns whether two URIs have the same user, at the same peer or else at the same IP address.

@@ -12,7 +12,7 @@ use super::state::Call;
 use super::{auto_answer, challenges, redial};
 use crate::common::{Fields, ms};
 use crate::media::sdp::SDP;
-use crate::routing::{Plan, Router, balance};
+use crate::routing::{Plan, Router, Transfers, balance};
 
 /// The task that queries the routing webhook.
 pub(super) const ROUTE_TASK: TaskId = 1;
@@ -34,8 +34,7 @@ pub(super) fn route_and_apply(
     Ok(apply_plan(router, call, plan, request, source, invite))
 }
 
-/// Like [`route_and_apply`], with the plan that the router has returned. Returns `Plan::ask`, the
-/// task of the route's webhook.
+/// Like [`route_and_apply`], with the plan that the router has returned.
 pub(super) fn apply_plan(
     router: &dyn Router,
     call: &mut Call<'_>,
@@ -44,30 +43,28 @@ pub(super) fn apply_plan(
     source: Source<'_>,
     invite: &Message,
 ) -> Option<Task> {
-    // A farm is the set of servers among which a route balances its calls.
-    let farm = router.farm_options(request, source);
     // An INVITE with credentials returns to the server that challenged it, despite load balancing.
-    let retry = challenges::targets_of_retry(call, request, &farm, &plan);
-    call.state.targets = retry.unwrap_or_else(|| balance::ordered_targets(&farm, call, &mut plan));
-    call.state.header_policy = plan.rules;
+    let retry = challenges::targets_of_retry(call, request, &plan);
+    call.state.targets = retry.unwrap_or_else(|| balance::ordered_targets(call, &mut plan));
+    call.state.header_policy = plan.header_policy;
     auto_answer::restrict(router, call, invite, source);
 
     call.state.redial = None;
-    redial::prepare(call, farm, invite);
+    if plan.redials {
+        redial::prepare(call, plan.hold, invite);
+    }
     challenges::drop_other_targets(call, request);
 
     call.state.redirect_history.redirects = plan.redirects;
     call.state.ring_ms = ms(plan.ring_timeout);
-    let options = router.route_options(request, source);
-    let passes_transfers = router.passes_transfers(request, source);
-    call.state.passes_transfers = passes_transfers;
-    call.state.failover = options.failover;
+    call.state.passes_transfers = plan.transfers == Transfers::Pass;
+    call.state.failover = plan.failover;
     // An emergency call remains one if it is forwarded.
     call.state.is_emergency |= plan.is_emergency;
-    call.state.rings_again = options.rings_again || call.state.is_emergency;
-    call.state.executes_transfers |= options.executes_transfers;
+    call.state.rings_again = plan.rings_again || call.state.is_emergency;
+    call.state.executes_transfers |= plan.transfers == Transfers::Execute;
 
-    plan.ask
+    plan.webhook
 }
 
 /// Builds the INVITE that a UA with the address `from` would send to `uri`. Returns `None` if the

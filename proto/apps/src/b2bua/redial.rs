@@ -24,7 +24,7 @@ use crate::common::{ms, retry_later};
 use crate::redial::{CALL_HEADER, HEADERS, Redial, RedialStep, server_lost};
 use crate::routing::dialler::rights::{ChosenBy, Priority, Target};
 use crate::routing::identity::{Party, Trust};
-use crate::routing::{FarmOptions, Router, peers};
+use crate::routing::{Router, peers};
 
 /// Fires when the next attempt is due.
 const REDIAL_TIMER: TimerId = 7;
@@ -32,11 +32,7 @@ const REDIAL_TIMER: TimerId = 7;
 const INVITE_BYTES_MAX: usize = 16 * 1024;
 
 /// Keeps what a redial needs of a new call whose targets and header policy are set.
-pub(super) fn prepare(call: &mut Call<'_>, options: FarmOptions, invite: &Message) {
-    if !options.redial {
-        return;
-    }
-
+pub(super) fn prepare(call: &mut Call<'_>, hold: Option<String>, invite: &Message) {
     // These fields identify the session that a server resumes. The policy drops them from every
     // forwarded message, so that no caller can resume another's session.
     call.state
@@ -54,7 +50,7 @@ pub(super) fn prepare(call: &mut Call<'_>, options: FarmOptions, invite: &Messag
     } else {
         call.state.redial = Some(Box::new(RedialState {
             invite: invite.clone(),
-            hold: options.hold,
+            hold,
             schedule: Redial::default(),
             is_holding: false,
             leg: None,

@@ -122,7 +122,7 @@ pub struct State {
 pub(crate) struct RedialState {
     /// The caller's INVITE, whose header fields each attempt repeats.
     pub(super) invite: Message,
-    /// See [`crate::routing::FarmOptions::hold`].
+    /// See [`crate::routing::Plan::hold`].
     pub(super) hold: Option<String>,
     /// Whether the media engine has been asked to play `hold`.
     pub(super) is_holding: bool,

@@ -42,11 +42,11 @@ pub(super) fn expand(
                 is_routed = true;
                 dial.is_emergency |= plan.is_emergency;
                 dial.to.0.extend(plan.ordered_targets(seed));
-                if let Some(address) = plan.rules.address(AddressField::From) {
+                if let Some(address) = plan.header_policy.address(AddressField::From) {
                     dial.from = Some(uri_of(address).to_owned());
                     dial.from_name = display_name(address).or(dial.from_name.take());
                 }
-                dial.headers.0.extend(plan.rules.add);
+                dial.headers.0.extend(plan.header_policy.add);
             }
             Err(reason) => result = Err(format!("to: {target}: {reason}")),
         }

@@ -13,7 +13,7 @@ use callring_sip::digest::relay::server_id;
 use siphasher::sip::SipHasher13;
 
 use crate::common::peer_table;
-use crate::routing::router::{Balance, FarmOptions, Plan, splitmix64};
+use crate::routing::router::{Balance, Plan, splitmix64};
 
 /// The fixed-point precision of a target's load, which is its calls divided by its weight.
 const LOAD_FRACTION_BITS: u32 = 20;
@@ -41,18 +41,9 @@ pub(super) fn order_by_hash(plan: &mut Plan, key: &str) {
         .extend(scored.into_iter().map(|(_, target)| target));
 }
 
-/// Returns whether two calls with the same addresses may try different targets first.
-pub(crate) fn is_load_balanced(farm: &FarmOptions, plan: &Plan) -> bool {
-    plan.targets.len() > 1 && (farm.balance != Balance::Order || !plan.weights.is_empty())
-}
-
 /// Returns the targets of a new call in the order in which to try them.
-pub(crate) fn ordered_targets<S>(
-    farm: &FarmOptions,
-    call: &mut Call<'_, S>,
-    plan: &mut Plan,
-) -> Vec<String> {
-    let mut targets = balanced_targets(farm, call, plan);
+pub(crate) fn ordered_targets<S>(call: &mut Call<'_, S>, plan: &mut Plan) -> Vec<String> {
+    let mut targets = balanced_targets(call, plan);
     // A PBX that is back from an outage may lack some phones' registrations. A later target that
     // has them is then its substitute, and goes first (NAMES.md N27).
     peer_table(call).prefer_substitute(&mut targets);
@@ -61,8 +52,8 @@ pub(crate) fn ordered_targets<S>(
 
 /// Orders the targets by the route's `balance`. Those after the first are drawn by weight, so that
 /// the calls of a lost server spread over the others.
-fn balanced_targets<S>(farm: &FarmOptions, call: &mut Call<'_, S>, plan: &mut Plan) -> Vec<String> {
-    if farm.balance == Balance::Order {
+fn balanced_targets<S>(call: &mut Call<'_, S>, plan: &mut Plan) -> Vec<String> {
+    if plan.balance == Balance::Order {
         return plan.ordered_targets(call.id().nonce);
     }
 
@@ -79,9 +70,9 @@ fn balanced_targets<S>(farm: &FarmOptions, call: &mut Call<'_, S>, plan: &mut Pl
         .filter(|(target, weight)| *weight > 0 && is_available(target))
         .collect();
 
-    let first = if farm.balance == Balance::RoundRobin {
-        call.push_command(Command::TakeTurn(farm.route));
-        round_robin(&available, peers.turn(farm.route).into())
+    let first = if plan.balance == Balance::RoundRobin {
+        call.push_command(Command::TakeTurn(plan.round_robin_counter));
+        round_robin(&available, peers.turn(plan.round_robin_counter).into())
     } else {
         // Ties are broken at random, or all shards would choose the same target.
         let least_loaded = available.iter().min_by_key(|(target, weight)| {

@@ -1,138 +1,147 @@
-//! The routing table: admits callers and routes requests by their content. The first matching route
+//! The dial plan: admits callers and routes requests by their content. The first matching route
 //! applies (SIP.md S8).
 //!
-//! [`Routes`] is the table as configured, and [`DialPlan`] adds an index and further settings to
-//! it. Both delegate to `lookup`. They implement two traits: the core consults [`Choose`] before a
-//! call exists, to admit the request and select its application, and the B2BUA consults [`Router`]
-//! for the targets.
+//! [`DialPlan`] implements two traits. The core consults [`Choose`] before a call exists, to admit
+//! the request and select its application, and the applications consult [`Router`] for the targets.
+//! This file has the decisions that depend only on the peers, and `lookup` those that need a route.
 
-mod dial_plan;
 mod dry_run;
 mod index;
 mod literals;
 mod lookup;
 mod matching;
 mod proxy;
-mod route_entry;
+mod route;
+mod summary;
 mod test_call;
 mod variables;
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
+use std::sync::Arc;
 
 use callring_app::{
-    AppSelection, Callee, Choose, Message, OutOfDialogRoute, PeerRules, PlacementHint, Reply,
-    Source,
+    AppSelection, Callee, Choose, Message, Method, OutOfDialogRoute, PeerRules, PlacementHint,
+    ProxyRoute, Reply, Source,
 };
 use callring_sip::Uri;
-use callring_sip::dialog::next_hop_of;
+use callring_sip::digest::relay::server_id;
 
-pub use self::dial_plan::DialPlan;
 pub use self::dry_run::{DryRun, DryRunTarget, RouteLabel, SkippedRoute};
-use self::lookup::Lookup;
+use self::index::RouteIndex;
 pub use self::lookup::RouteRejection;
 pub use self::matching::Matches;
-use self::route_entry::TableSettings;
+use self::matching::{MatchInput, Origin};
+use self::proxy::ProxyDecision;
+pub use self::route::{REGISTERED, Route, RouteWebhook, RoutingConfig};
+use self::summary::TableSummary;
 pub use self::test_call::TestCall;
-use super::peers;
-use super::peers::Peer;
-use super::placement::PlacementRule;
-use crate::routing::header_policy::HeaderPolicy;
-use crate::routing::router::{Plan, Redirects, Router};
+use super::peers::{self, Peer};
+use super::router::{Plan, Router};
+use super::transfer_rules::TransferRules;
+use crate::media::commands::MediaProfile;
 
-/// One entry of the routing table.
-#[derive(Clone, Debug)]
-pub struct Route {
-    /// The conditions under which the route applies.
-    pub matches: Matches,
-    /// The Request-URIs to try in order. `$1` is the first group of the first pattern that is set,
-    /// in the order `uri`, `to`, `from`, `header`, escaped for its position. `$$` is a dollar sign.
-    pub to: Vec<String>,
-    /// The ring timeout per target.
-    pub ring_timeout: Duration,
-    /// The weights of the targets. See [`Plan::weights`].
-    pub weights: Vec<u16>,
-    /// How 3xx responses are handled.
-    pub redirects: Redirects,
-    /// Which header fields are forwarded. Added values and addresses are templates, as in `to`.
-    pub rules: HeaderPolicy,
-    /// A webhook to query first. `to` applies if it fails or returns no decision.
-    pub ask: Option<Hook>,
-    /// The application that serves these calls, if not the node's default.
-    pub app: Option<&'static str>,
-    /// Overrides whether these calls are replicated before they are answered.
-    pub early: Option<bool>,
-    /// Constrains which member owns these calls.
-    pub wish: PlacementRule,
-}
-
-/// A routing webhook.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Hook {
-    /// The URL to which the JSON request is posted.
-    pub url: String,
-    /// The response timeout.
-    pub timeout: Duration,
-}
-
-/// The routing table and its peers. It tests its routes one by one; [`DialPlan`] adds an index.
+/// An immutable routing table with an index, so that the cost of a call does not grow with the
+/// number of routes. Clones share the table.
+///
+/// The index is built from the text of the patterns, so it does not see the `ignore_whitespace`
+/// option of a `RegexBuilder`. Use the flag `(?x)` instead.
 #[derive(Clone, Debug, Default)]
-pub struct Routes {
-    /// The routes, in order of precedence.
-    pub routes: Vec<Route>,
-    /// The peers from which requests are accepted.
-    pub peers: Vec<Peer>,
-    /// If true, requests are accepted from any source.
-    pub open: bool,
-    /// If true, unknown sources are challenged for credentials instead of rejected.
-    pub asks: bool,
-    /// The domains of registered users. A URI with an IP address as its host belongs to the first.
-    pub domains: Vec<String>,
+pub struct DialPlan {
+    config: Arc<RoutingConfig>,
+    index: Arc<RouteIndex>,
+    summary: Arc<TableSummary>,
 }
 
-/// The target that denotes a registered user: the one in the Request-URI, or the one named after a
-/// following colon.
-pub const REGISTERED: &str = "registered";
+impl DialPlan {
+    /// Indexes a table.
+    #[must_use]
+    pub fn new(config: RoutingConfig) -> Self {
+        Self {
+            index: Arc::new(RouteIndex::new(&config.routes)),
+            summary: Arc::new(TableSummary::new(&config)),
+            config: Arc::new(config),
+        }
+    }
 
-impl Routes {
+    /// Routes a call without making it. `default_app` serves the calls whose route names no
+    /// application, and `ours` is the `host[:port]` that the node advertises to the caller.
+    ///
+    /// # Errors
+    /// If the description of the call is invalid, or names an unknown peer.
+    pub fn dry_run(
+        &self,
+        call: &TestCall,
+        default_app: &str,
+        ours: &str,
+    ) -> Result<DryRun, String> {
+        let caller = call.caller(&self.config)?;
+        let invite = call.invite(&self.config, &caller, ours)?;
+        Ok(dry_run::run(
+            self,
+            &invite,
+            caller.source(),
+            default_app,
+            ours,
+        ))
+    }
+
     /// Returns the name of the peer that `source` is. Returns `None` if it is no peer, but is an
     /// authenticated user or the table is `open`. Other sources get 401 if challenges are enabled,
     /// and 403 if not.
-    fn admit<'a>(&'a self, source: Source<'a>) -> Result<Option<&'a str>, u16> {
+    fn admit_source<'a>(&'a self, source: Source<'a>) -> Result<Option<&'a str>, u16> {
         match self.peer_from(source) {
-            None if self.open || source.user.is_some() => Ok(None),
-            None if self.asks => Err(401),
+            None if self.config.open || source.user.is_some() => Ok(None),
+            None if self.config.challenges_unknown => Err(401),
             None => Err(403),
             peer => Ok(peer),
         }
     }
 
-    /// Returns the addresses that the routes' targets name.
-    fn target_addresses(&self) -> impl Iterator<Item = SocketAddr> {
-        self.lookup()
-            .routes()
-            .flat_map(|route| route.targets)
-            .filter_map(|target| next_hop_of(target, &[]).address())
-    }
-
     /// Returns the peer of a target, which may be a registered user.
     fn target_peer(&self, target: &str) -> Option<&Peer> {
         match Callee::of(target) {
-            Some(callee) => peers::peer_for_user(&self.peers, callee.user),
-            None => peers::peer_for_target(&self.peers, target),
-        }
-    }
-
-    fn lookup(&self) -> Lookup<'_> {
-        Lookup {
-            table: self,
-            index: None,
-            settings: TableSettings::NONE,
+            Some(callee) => peers::peer_for_user(&self.config.peers, callee.user),
+            None => peers::peer_for_target(&self.config.peers, target),
         }
     }
 }
 
-impl Choose for Routes {
+// A method that is left out would silently get the trait's default.
+#[deny(clippy::missing_trait_methods)]
+impl Choose for DialPlan {
+    fn choose(&self, request: &Message, source: Source<'_>) -> Result<AppSelection, u16> {
+        self.application(request, source)
+    }
+
+    fn placing(&self, request: &Message, source: Source<'_>) -> PlacementHint<'_> {
+        self.placement(request, source)
+    }
+
+    fn pass(&self, request: &Message, source: Source<'_>) -> Result<OutOfDialogRoute, u16> {
+        self.message_route(request, source)
+    }
+
+    fn proxies(&self, method: &Method) -> bool {
+        self.summary.proxied_methods.contains(method)
+    }
+
+    fn proxy_route(
+        &self,
+        request: &Message,
+        source: Source<'_>,
+    ) -> Option<Result<ProxyRoute, u16>> {
+        match proxy::decide(self, request, source) {
+            ProxyDecision::Forward(route) => Some(Ok(route)),
+            ProxyDecision::Reject(status) => Some(Err(status)),
+            ProxyDecision::NotProxied => None,
+        }
+    }
+
+    fn is_unverified(&self, request: &Message, source: Source<'_>) -> bool {
+        self.is_caller_unverified(request, source)
+    }
+
     fn peer<'a>(&'a self, source: Source<'a>) -> Option<&'a str> {
         self.peer_from(source)
     }
@@ -140,53 +149,105 @@ impl Choose for Routes {
     fn accepts(&self, source: Source<'_>, tag: &str) -> bool {
         let name = self.peer_from(source);
         let is_own = |peer: &&Peer| Some(peer.rules.name.as_str()) == name;
-        self.peers
+        self.config
+            .peers
             .iter()
             .filter(is_own)
             .flat_map(|peer| &peer.accept)
             .any(|accepted| accepted.eq_ignore_ascii_case(tag))
     }
-
-    fn placing(&self, request: &Message, source: Source<'_>) -> PlacementHint<'_> {
-        self.lookup().placement(request, source)
-    }
-
-    fn choose(&self, request: &Message, source: Source<'_>) -> Result<AppSelection, u16> {
-        self.lookup().application(request, source)
-    }
-
-    fn pass(&self, request: &Message, source: Source<'_>) -> Result<OutOfDialogRoute, u16> {
-        self.lookup().message_route(request, source)
-    }
 }
 
-impl Router for Routes {
+#[deny(clippy::missing_trait_methods)]
+impl Router for DialPlan {
     fn route(&self, invite: &Message, source: Source<'_>) -> Result<Plan, Reply> {
-        Ok(self.lookup().plan(invite, source)?)
+        Ok(self.plan(invite, source)?)
+    }
+
+    fn route_number(&self, app: &str, number: &str, from: Option<&str>) -> Result<Plan, String> {
+        // An application dials without an incoming request, so build an INVITE for the routes to
+        // match.
+        let call = TestCall {
+            uri: number.to_owned(),
+            from: from.map(str::to_owned),
+            ..TestCall::default()
+        };
+        let caller = call.caller(&self.config)?;
+        let invite = call.invite(&self.config, &caller, "0.0.0.0")?;
+
+        let mut input = MatchInput::new(&invite, None);
+        input.origin = Origin::Application(app);
+        match self.plan_of(&input, caller.source()) {
+            Ok(routed) => Ok(routed.plan),
+            Err(rejection) => Err(rejection.reason),
+        }
     }
 
     fn route_name(&self, invite: &Message, source: Source<'_>) -> Option<String> {
-        Some(self.lookup().route(invite, source)?.name_or_number())
+        let found = self.matching_route(invite, source)?;
+        Some(found.route.name_or_number(found.position))
     }
 
-    fn peers(&self) -> Vec<PeerRules> {
-        self.peers.iter().map(|peer| peer.rules.clone()).collect()
+    fn is_caller_unverified(&self, invite: &Message, source: Source<'_>) -> bool {
+        self.summary.has_authenticating_server
+            && source.user.is_none()
+            && self.peer_from(source).is_none()
+            && self
+                .matching_route(invite, source)
+                .is_some_and(|found| found.route.server_authenticates)
+    }
+
+    fn is_pbx(&self, target: &str) -> bool {
+        self.summary
+            .pbx_targets
+            .iter()
+            .any(|server| server_id(server) == server_id(target))
+    }
+
+    fn is_from_pbx(&self, source: Source<'_>) -> bool {
+        let Some(peer) = self.peer_from(source) else {
+            return false;
+        };
+        let mut servers = self.summary.pbx_targets.iter();
+        servers.any(|server| self.peer_of(server) == Some(peer))
+    }
+
+    fn media_profiles(&self) -> Option<&BTreeMap<String, MediaProfile>> {
+        Some(&self.summary.media_profiles).filter(|profiles| !profiles.is_empty())
+    }
+
+    fn transfer_rules(&self) -> Option<&TransferRules> {
+        Some(&self.summary.transfer_rules)
+    }
+
+    fn peer_of_callee(&self, target: &str) -> Option<&str> {
+        let peer = self.target_peer(target)?;
+        Some(&peer.rules.name)
     }
 
     /// Allows redirects only to peers and to the targets of routes.
     fn may_call(&self, _: &str, address: SocketAddr) -> bool {
-        self.peer_at(address.ip()).is_some()
-            || self.target_addresses().any(|target| target == address)
+        self.peer_at(address.ip()).is_some() || self.summary.target_addresses.contains(&address)
     }
 
     fn is_server(&self, target: &str) -> bool {
-        peers::is_server(&self.peers, self.target_addresses(), target)
+        let routed = self.summary.target_addresses.iter().copied();
+        peers::is_server(&self.config.peers, routed, target)
+    }
+
+    fn peers(&self) -> Vec<PeerRules> {
+        self.config
+            .peers
+            .iter()
+            .map(|peer| peer.rules.clone())
+            .collect()
     }
 
     fn user_at(&self, target: &str) -> Option<String> {
         let uri = Uri::parse(target).ok().filter(|uri| uri.port.is_none())?;
         let host = uri.host.as_str().to_ascii_lowercase();
         if !self
+            .config
             .domains
             .iter()
             .any(|domain| domain.eq_ignore_ascii_case(&host))
@@ -199,20 +260,25 @@ impl Router for Routes {
 
     fn peer_at(&self, address: IpAddr) -> Option<&str> {
         let address = address.to_canonical();
-        let found = self.peers.iter().find(|peer| peer.is_at(address));
+        let found = self.config.peers.iter().find(|peer| peer.is_at(address));
         found.map(|peer| peer.rules.name.as_str())
     }
 
     /// The source must meet all of a peer's criteria. The most specific peer wins.
     fn peer_from<'a>(&'a self, source: Source<'a>) -> Option<&'a str> {
-        let fitting = self.peers.iter().filter(|peer| peer.matches(source));
+        let fitting = self.config.peers.iter().filter(|peer| peer.matches(source));
         // Among equally specific peers, the first wins.
         let found = fitting.rev().max_by_key(|peer| peer.specificity());
         found.map(|peer| peer.rules.name.as_str())
     }
 
     fn trusts_caller(&self, request: &Message, source: Source<'_>) -> bool {
-        let mut trusted = self.peers.iter().filter(|peer| peer.trusted).peekable();
+        let mut trusted = self
+            .config
+            .peers
+            .iter()
+            .filter(|peer| peer.trusted)
+            .peekable();
         if trusted.peek().is_none() {
             return false; // Most tables have none, and need not identify the caller.
         }
@@ -226,13 +292,17 @@ impl Router for Routes {
     }
 
     fn peer_of(&self, target: &str) -> Option<&str> {
-        peers::peer_for_target(&self.peers, target).map(|peer| peer.rules.name.as_str())
+        peers::peer_for_target(&self.config.peers, target).map(|peer| peer.rules.name.as_str())
     }
 
     fn caller<'a>(&'a self, request: &Message, source: Source<'a>) -> Option<&'a str> {
         let name = self.peer_from(source)?;
-        let first = self.peers.iter().find(|peer| peer.rules.name == name)?;
-        let peer = peers::peer_for_request(&self.peers, first, request, source);
+        let first = self
+            .config
+            .peers
+            .iter()
+            .find(|peer| peer.rules.name == name)?;
+        let peer = peers::peer_for_request(&self.config.peers, first, request, source);
         Some(&peer.unwrap_or(first).rules.name)
     }
 }
@@ -255,7 +325,7 @@ mod tests {
             registered: user == "*",
             ..Peer::default()
         };
-        let routes = Routes {
+        let dial_plan = DialPlan::new(RoutingConfig {
             peers: vec![
                 peer("office", &["192.0.2.0/24"], &[], ""),
                 peer("teams", &["198.51.100.0/24"], &["*.hub.example"], ""),
@@ -264,9 +334,9 @@ mod tests {
                 peer("trunk", &[], &[], "trunk@a.example"),
                 peer("abroad", &["203.0.113.0/24"], &[], "boss@a.example"),
             ],
-            asks: true,
-            ..Routes::default()
-        };
+            challenges_unknown: true,
+            ..RoutingConfig::default()
+        });
         for (address, name, user, expected) in [
             ("192.0.2.7", "", "", Ok(Some("office"))),
             ("198.51.100.7", "sip.hub.example", "", Ok(Some("teams"))),
@@ -291,7 +361,11 @@ mod tests {
                 is_web_page: false,
                 user: Some(user).filter(|user| !user.is_empty()),
             };
-            assert_eq!(routes.admit(source), expected, "{address} {name} {user}");
+            assert_eq!(
+                dial_plan.admit_source(source),
+                expected,
+                "{address} {name} {user}"
+            );
         }
     }
 }

@@ -5,12 +5,15 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use callring_app::pbx_rules::PbxRules;
 use callring_app::{Message, PeerName, PeerRules, Source};
 use callring_sip::Uri;
 use callring_sip::dialog::next_hop_of;
 use ipnet::IpNet;
 
+use super::transfer_rules::Transfers;
 use crate::common::header_uri;
+use crate::media::commands::MediaProfile;
 
 /// A trunk or other endpoint, identified by source address, certificate or credentials.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,6 +34,14 @@ pub struct Peer {
     /// Whether it is in the trust domain (RFC 3325): its asserted identities are accepted, and it
     /// receives private ones.
     pub trusted: bool,
+    /// Whether its REFERs and redirects are executed.
+    pub transfers: Transfers,
+    /// If true, the Allow header that it receives does not list REFER.
+    pub hides_refer: bool,
+    /// The media profile that it requires in relayed calls.
+    pub media_profile: Option<MediaProfile>,
+    /// The settings that callring applies in place of its servers, if it is a PBX.
+    pub pbx_rules: PbxRules,
 }
 
 impl Peer {
@@ -93,7 +104,6 @@ impl Peer {
 }
 
 /// Splits a target into the URI to send and the peer name in its `;peer=` suffix.
-#[doc(hidden)]
 pub fn split(target: &str) -> (&str, Option<&str>) {
     // The user part may contain semicolons, and the caller may have chosen it.
     match target.rsplit_once(";peer=") {
@@ -104,7 +114,6 @@ pub fn split(target: &str) -> (&str, Option<&str>) {
 
 /// Returns the peer at `target`. Among several, it prefers the one that the target names, then the
 /// first whose port matches, then the first.
-#[doc(hidden)]
 pub fn peer_for_target<'p>(peers: &'p [Peer], target: &str) -> Option<&'p Peer> {
     let (target, named) = split(target);
     let address = next_hop_of(target, &[]).address();

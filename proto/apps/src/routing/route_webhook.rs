@@ -79,16 +79,16 @@ fn posted_headers(invite: &Message) -> Vec<(&str, &str)> {
     headers.collect()
 }
 
-/// Returns the task that posts `invite` to the routing webhook at `url`. `caller` has the source
-/// address of the INVITE and the name of its peer.
+/// Returns the task that posts `invite` to the routing webhook at `url`. The INVITE has come from
+/// the address `source`, which belongs to `peer`.
 #[must_use]
 pub fn task(
     url: &str,
     timeout: Duration,
     invite: &Message,
-    caller: (IpAddr, Option<&str>),
+    source: IpAddr,
+    peer: Option<&str>,
 ) -> Task {
-    let (source, peer) = caller;
     let query = RouteQuery {
         method: invite.method().as_str(),
         uri: invite.request_uri(),
@@ -104,7 +104,8 @@ pub fn task(
 
 /// Returns the targets in a webhook's response, if it is valid.
 pub(crate) fn targets_in(response: &Bytes) -> Vec<String> {
-    parse_response(Ok(response.clone())).unwrap_or_default().to
+    // The B2BUA logs an invalid response when it handles the same outcome.
+    parse_response(Ok(response.clone())).map_or_else(|_| Vec::new(), |response| response.to)
 }
 
 /// Parses the webhook's response.

@@ -5,14 +5,13 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use callring_app::pbx_rules::Permit;
 use callring_app::{Message, PeerRules, Reply, Source, Task};
 use callring_sip::dialog::next_hop_of;
 use serde::{Deserialize, Serialize};
 
 use super::FailoverPolicy;
 use super::header_policy::HeaderPolicy;
-use super::transfer_rules::TransferRules;
+use super::transfer_rules::{TransferRules, Transfers};
 use crate::media::commands::MediaProfile;
 
 /// How 3xx responses are handled.
@@ -26,7 +25,7 @@ pub enum Redirects {
     Follow,
 }
 
-/// How a route spreads calls over its targets.
+/// How a route spreads calls over a *farm*: a set of interchangeable servers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Balance {
     /// In the listed order, or at random if there are weights.
@@ -36,44 +35,6 @@ pub enum Balance {
     RoundRobin,
     /// To the target with the fewest calls per weight.
     LeastCalls,
-}
-
-/// The options of a route to a server *farm*: a set of interchangeable servers.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct FarmOptions {
-    /// Identifies the route's round-robin counter. It must be the same on all members.
-    pub route: usize,
-    /// How calls are spread.
-    pub balance: Balance,
-    /// Whether an answered call is dialled again if its server is lost.
-    pub redial: bool,
-    /// The audio file that is played to the caller of a relayed call during a redial.
-    pub hold: Option<String>,
-}
-
-/// The options of a route for failover, transfers and the servers of a PBX site.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct RouteOptions {
-    /// When the next target is tried.
-    pub failover: FailoverPolicy,
-    /// Whether a callee that has rung without answering may ring again through another target.
-    pub rings_again: bool,
-    /// See [`Plan::is_emergency`].
-    pub is_emergency: bool,
-    /// Whether the REFERs and redirects of both parties are executed, and not forwarded.
-    pub executes_transfers: bool,
-    /// If set, requests with the same value of this template go to the same target. An empty
-    /// template stands for the host in To.
-    pub hash_on: Option<String>,
-    /// Whether any source may use the route, because its targets authenticate the requests.
-    pub server_authenticates: bool,
-    /// Whether the requests other than INVITE that the route names are passed to its targets.
-    pub is_proxy: bool,
-    /// The networks to which some users of the route are restricted.
-    #[doc(hidden)]
-    pub permit: Vec<Permit>,
 }
 
 /// The routing decision for a call.
@@ -89,13 +50,27 @@ pub struct Plan {
     /// the same way. Without weights, the listed order applies. A target with weight 0 is a last
     /// resort.
     pub weights: Vec<u16>,
+    /// How the first target is chosen.
+    pub balance: Balance,
+    /// Identifies the counter of [`Balance::RoundRobin`]. It must be the same on all members.
+    pub round_robin_counter: usize,
+    /// When the next target is tried.
+    pub failover: FailoverPolicy,
+    /// Whether a callee that has rung without answering may ring again through another target.
+    pub rings_again: bool,
+    /// Whether an answered call is dialled again if its server is lost.
+    pub redials: bool,
+    /// The audio file that is played to the caller of a relayed call during a redial.
+    pub hold: Option<String>,
     /// Which header fields are forwarded between the legs, and which addresses are replaced.
-    pub rules: HeaderPolicy,
+    pub header_policy: HeaderPolicy,
     /// A task to run first. It returns other targets or a rejection, in JSON (see `route_webhook`).
     /// If it fails or returns `{}`, the call goes to `targets`.
-    pub ask: Option<Task>,
+    pub webhook: Option<Task>,
     /// How 3xx responses are handled.
     pub redirects: Redirects,
+    /// Whether the REFERs and redirects of both parties are executed.
+    pub transfers: Transfers,
 }
 
 impl Default for Plan {
@@ -105,9 +80,16 @@ impl Default for Plan {
             ring_timeout: Self::DEFAULT_RING_TIMEOUT,
             is_emergency: false,
             weights: Vec::new(),
-            rules: HeaderPolicy::default(),
-            ask: None,
+            balance: Balance::default(),
+            round_robin_counter: 0,
+            failover: FailoverPolicy::default(),
+            rings_again: false,
+            redials: false,
+            hold: None,
+            header_policy: HeaderPolicy::default(),
+            webhook: None,
             redirects: Redirects::default(),
+            transfers: Transfers::default(),
         }
     }
 }
@@ -125,6 +107,11 @@ impl Plan {
             targets: vec![target.to_owned()],
             ..Self::default()
         }
+    }
+
+    /// Returns whether two calls with the same addresses may try different targets first.
+    pub(crate) fn is_load_balanced(&self) -> bool {
+        self.targets.len() > 1 && (self.balance != Balance::Order || !self.weights.is_empty())
     }
 
     /// Returns the targets in the order in which to try them. `seed` is specific to the call.
@@ -186,12 +173,6 @@ pub trait Router: Send + Sync + 'static {
         None
     }
 
-    /// Returns how the route that matches `invite` balances and redials its calls.
-    fn farm_options(&self, invite: &Message, source: Source<'_>) -> FarmOptions {
-        let _ = (invite, source);
-        FarmOptions::default()
-    }
-
     /// Returns whether phones register at the server of `target`.
     #[doc(hidden)]
     fn is_pbx(&self, target: &str) -> bool {
@@ -212,12 +193,6 @@ pub trait Router: Send + Sync + 'static {
         None
     }
 
-    /// Returns the failover and transfer options of the route that matches `invite`.
-    fn route_options(&self, invite: &Message, source: Source<'_>) -> RouteOptions {
-        let _ = (invite, source);
-        RouteOptions::default()
-    }
-
     /// Returns whether only the server that gets `invite` authenticates its sender.
     #[doc(hidden)]
     fn is_caller_unverified(&self, invite: &Message, source: Source<'_>) -> bool {
@@ -226,16 +201,10 @@ pub trait Router: Send + Sync + 'static {
     }
 
     /// Returns the rules that decide whose REFERs and redirects are executed, and not forwarded.
-    /// Without them, only [`RouteOptions::executes_transfers`] does.
+    /// Without them, only [`Plan::transfers`] does.
+    #[doc(hidden)]
     fn transfer_rules(&self) -> Option<&TransferRules> {
         None
-    }
-
-    /// Returns whether the route that matches `invite` forwards the REFERs and redirects that would
-    /// be executed by default.
-    fn passes_transfers(&self, invite: &Message, source: Source<'_>) -> bool {
-        let _ = (invite, source);
-        false
     }
 
     /// Like `peer_of`, for a target that may be a registered user.

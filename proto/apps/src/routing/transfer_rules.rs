@@ -2,14 +2,17 @@
 
 use std::collections::BTreeSet;
 
-/// The peers and routes whose REFERs and redirects are forwarded, although the default may be to
-/// execute them.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PassedTransfers {
-    /// The names of the peers.
-    pub peers: BTreeSet<String>,
-    /// The positions of the routes in the table.
-    pub routes: BTreeSet<usize>,
+/// Whether callring executes the REFERs and redirects of a peer or a route, or forwards them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Transfers {
+    /// Execute those that would reach one of the registrar's phones from a party with other rights,
+    /// or the other way round (SIP.md S13).
+    #[default]
+    Auto,
+    /// Execute all of them.
+    Execute,
+    /// Forward them, unless the route or the sender's peer has `Execute`.
+    Pass,
 }
 
 /// The settings and the properties of the peers that decide whether callring executes a transfer.
@@ -18,9 +21,10 @@ pub struct PassedTransfers {
 pub struct TransferRules {
     /// Whether phones register with callring itself.
     pub(crate) has_phones: bool,
-    /// The peers whose REFERs and redirects are always executed.
+    /// The peers with [`Transfers::Execute`].
     pub(crate) executing: BTreeSet<String>,
-    pub(crate) passed: PassedTransfers,
+    /// The peers with [`Transfers::Pass`].
+    pub(crate) passing: BTreeSet<String>,
     /// The peers that cannot be trunks: a route passes REGISTER to them, leaves authentication to
     /// them, or redials their lost calls.
     pub(crate) own_servers: BTreeSet<String>,

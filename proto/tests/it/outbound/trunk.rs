@@ -3,9 +3,7 @@
 use std::sync::Arc;
 
 use callring_apps::b2bua::B2bua;
-use callring_apps::routing::{
-    HeaderPolicy, Matches, Peer, PlacementRule, Redirects, Route, Routes,
-};
+use callring_apps::routing::{DialPlan, Matches, Peer, Route, RoutingConfig};
 use callring_proto::app::{Apps, Login, PeerName, PeerRules};
 use callring_proto::base::peer::Registration;
 use callring_proto::cluster::policy::ReplicateFrom;
@@ -37,22 +35,16 @@ pub(super) fn cluster(targets: &[&str], configure: impl FnOnce(&mut PeerRules)) 
     let mut carrier = peer("carrier", "192.0.2.16/28");
     configure(&mut carrier.rules);
     let route = Route {
-        redirects: Redirects::Pass,
         matches: Matches::default(),
-        to: targets.iter().map(|target| (*target).to_owned()).collect(),
+        targets: targets.iter().map(|target| (*target).to_owned()).collect(),
         ring_timeout: 60 * SECOND,
-        weights: Vec::new(),
-        rules: HeaderPolicy::default(),
-        ask: None,
-        app: None,
-        early: None,
-        wish: PlacementRule::default(),
+        ..Route::default()
     };
-    let routes = Routes {
+    let routes = DialPlan::new(RoutingConfig {
         routes: vec![route],
         peers: vec![peer("office", "192.0.2.9/32"), carrier],
-        ..Routes::default()
-    };
+        ..RoutingConfig::default()
+    });
     let login = Arc::new(Login::new("acct", "secret").unwrap());
     let apps = Apps::from(B2bua::new(routes.clone())).chosen_by(routes);
     let apps = apps.logins(move |_| Some(Arc::clone(&login)));

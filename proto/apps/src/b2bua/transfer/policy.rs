@@ -148,7 +148,7 @@ impl<'p, 'c> Policy<'p, 'c> {
     fn has_default(&self, sender: &Endpoint) -> bool {
         self.rules.has_phones
             && !self.call.state.passes_transfers
-            && !sender.is_in(&self.rules.passed.peers)
+            && !sender.is_in(&self.rules.passing)
     }
 
     fn executes(&self, sender: &Endpoint, recipient: Option<Endpoint>) -> bool {

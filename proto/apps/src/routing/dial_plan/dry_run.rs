@@ -6,10 +6,10 @@
 use callring_app::{Callee, Message, Source};
 use serde::{Deserialize, Serialize};
 
-use super::dial_plan::DialPlan;
+use super::DialPlan;
 use super::lookup::RouteRejection;
 use super::matching::{MatchInput, Matches, Mismatch, PATTERN_NAMES};
-use super::route_entry::RouteEntry;
+use super::route::Route;
 use crate::routing::identity::{IdentityFilter, Party, Trust};
 use crate::routing::router::{Plan, Router as _};
 use crate::routing::{B2BUA_APP, RELAY_APP, peers};
@@ -87,13 +87,12 @@ pub(super) fn run(
     default_app: &str,
     ours: &str,
 ) -> DryRun {
-    let lookup = dial_plan.lookup();
     let mut report = DryRun {
         uri: invite.request_uri().to_owned(),
         ..DryRun::default()
     };
 
-    let input = match lookup.admit(invite, source) {
+    let input = match dial_plan.admit(invite, source) {
         Ok(input) => input,
         Err(rejection) => {
             report.rejection = Some(rejection);
@@ -102,29 +101,32 @@ pub(super) fn run(
     };
     report.peer = input.peer.map(str::to_owned);
 
-    let route = lookup.route(invite, source);
-    report.route = route.map(label);
-    report.skipped_count = route.map_or(lookup.table.routes.len(), |route| route.position);
-    for skipped in lookup.routes().take(report.skipped_count.min(SKIPPED_MAX)) {
-        if let Err(mismatch) = skipped.conditions.test(&input) {
+    let routes = &dial_plan.config.routes;
+    let found = dial_plan.matching_route(invite, source);
+    report.route = found.map(|found| label(found.position, found.route));
+    report.skipped_count = found.map_or(routes.len(), |found| found.position);
+    let explained = report.skipped_count.min(SKIPPED_MAX);
+    for (position, skipped) in routes.iter().enumerate().take(explained) {
+        if let Err(mismatch) = skipped.matches.test(&input) {
             report.skipped.push(SkippedRoute {
-                route: label(skipped),
-                reason: describe(mismatch, skipped.conditions, &input),
+                route: label(position, skipped),
+                reason: describe(mismatch, &skipped.matches, &input),
             });
         }
     }
 
-    let selection = lookup.application(invite, source).unwrap_or_default();
-    let app = selection.app.unwrap_or(default_app);
+    let app = found
+        .and_then(|found| found.route.app)
+        .unwrap_or(default_app);
     report.app = Some(app.to_owned());
     // Only the B2BUA dials a route's targets.
     if ![B2BUA_APP, RELAY_APP].contains(&app) {
         return report;
     }
 
-    match lookup.plan(invite, source) {
+    match dial_plan.plan(invite, source) {
         Ok(plan) => {
-            report.webhook = plan.ask.is_some();
+            report.webhook = plan.webhook.is_some();
             report.targets = targets(dial_plan, &plan, invite, source, ours);
         }
         Err(rejection) => report.rejection = Some(rejection),
@@ -132,10 +134,10 @@ pub(super) fn run(
     report
 }
 
-fn label(route: RouteEntry<'_>) -> RouteLabel {
+fn label(position: usize, route: &Route) -> RouteLabel {
     RouteLabel {
-        number: route.position + 1,
-        name: route.name.map(str::to_owned),
+        number: position + 1,
+        name: route.name.clone(),
     }
 }
 
@@ -153,7 +155,7 @@ fn targets(
         let end = value.rfind('>').map_or(value.len(), |index| index + 1);
         value.get(..end).unwrap_or(value).to_owned()
     });
-    let policy = &plan.rules;
+    let policy = &plan.header_policy;
 
     let mut targets = Vec::new();
     for (index, target) in plan.targets.iter().enumerate() {

@@ -6,16 +6,14 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
-use std::net::SocketAddr;
 
-use super::Routes;
 use super::literals::{RequiredText, required_texts};
-use super::route_entry::RouteEntry;
+use super::route::Route;
 
 /// The longest key, in bytes. It bounds the work for each byte of a URI.
 const KEY_MAX: usize = 64;
 
-/// The index of a routing table, and other facts that would take a scan of all routes.
+/// The index of a routing table.
 #[derive(Debug, Default)]
 pub(super) struct RouteIndex {
     /// One trie each for the Request-URI, To and From. Its keys are the texts that routes require
@@ -23,27 +21,14 @@ pub(super) struct RouteIndex {
     tries: [Trie; 3],
     /// The positions of the routes that have no key.
     unindexed: Vec<usize>,
-    /// Whether any route constrains the owner of its calls. If not, that lookup is skipped.
-    pub(super) has_placement: bool,
-    /// Whether any route overrides the application or the replication. If not, that lookup is
-    /// skipped.
-    pub(super) has_selection: bool,
-    /// The socket addresses that the routes' targets name.
-    pub(super) target_addresses: BTreeSet<SocketAddr>,
 }
 
 impl RouteIndex {
-    pub(super) fn new(table: &Routes) -> Self {
-        let routes = || table.lookup().routes();
-        let mut index = Self {
-            has_placement: routes().any(|route| route.has_placement()),
-            has_selection: routes().any(|route| route.has_selection()),
-            target_addresses: table.target_addresses().collect(),
-            ..Self::default()
-        };
+    pub(super) fn new(routes: &[Route]) -> Self {
+        let mut index = Self::default();
 
         // Count how often each key occurs for each URI.
-        let texts_by_route: Vec<Vec<UriText>> = routes().map(required_texts_of).collect();
+        let texts_by_route: Vec<Vec<UriText>> = routes.iter().map(required_texts_of).collect();
         let mut uses: BTreeMap<(usize, &[u8]), usize> = BTreeMap::new();
         for UriText { uri, alternatives } in texts_by_route.iter().flatten() {
             for text in alternatives {
@@ -109,8 +94,8 @@ struct UriText {
 }
 
 /// Returns all texts that a route's URI patterns require.
-fn required_texts_of(route: RouteEntry<'_>) -> Vec<UriText> {
-    let [request_uri, to, from, _] = route.conditions.patterns();
+fn required_texts_of(route: &Route) -> Vec<UriText> {
+    let [request_uri, to, from, _] = route.matches.patterns();
 
     let mut texts = Vec::new();
     for (uri, pattern) in [request_uri, to, from].into_iter().enumerate() {
@@ -195,20 +180,15 @@ impl Trie {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use callring_app::Message;
     use regex_lite::Regex;
 
-    use super::super::lookup::Lookup;
-    use super::super::route_entry::TableSettings;
-    use super::super::{Matches, Route};
+    use super::super::matching::MatchInput;
+    use super::super::{DialPlan, Matches, RoutingConfig};
     use super::*;
-    use crate::routing::PlacementRule;
-    use crate::routing::{HeaderPolicy, Redirects};
 
     /// Builds an open table from patterns for the Request-URI and From, separated by a space.
-    fn table(patterns: impl Iterator<Item = String>) -> Routes {
+    fn table(patterns: impl Iterator<Item = String>) -> RoutingConfig {
         let route = |text: String| {
             let mut patterns = text.split(' ').map(|pattern| Regex::new(pattern).unwrap());
             Route {
@@ -217,21 +197,13 @@ mod tests {
                     from: patterns.next(),
                     ..Matches::default()
                 },
-                to: Vec::new(),
-                ring_timeout: Duration::ZERO,
-                weights: Vec::new(),
-                redirects: Redirects::Pass,
-                rules: HeaderPolicy::default(),
-                ask: None,
-                app: None,
-                early: None,
-                wish: PlacementRule::default(),
+                ..Route::default()
             }
         };
-        Routes {
+        RoutingConfig {
             routes: patterns.map(route).collect(),
             open: true,
-            ..Routes::default()
+            ..RoutingConfig::default()
         }
     }
 
@@ -249,7 +221,7 @@ mod tests {
                 let last = 10_000 + size - 1;
                 let uri = format!("sip:+4930{last}@carrier.example.com");
                 let uris = [uri.clone(), uri, format!("sip:{last}@h")];
-                let found: Vec<usize> = RouteIndex::new(&routes).candidates(&uris).collect();
+                let found: Vec<usize> = RouteIndex::new(&routes.routes).candidates(&uris).collect();
                 assert!(found.contains(&(size - 1)), "{pattern}");
                 found.len()
             });
@@ -265,8 +237,8 @@ mod tests {
         let letters = ["", "1", "2", "a", "A"];
         for _ in 0..patterns.len() {
             patterns.rotate_left(1);
-            let table = &table(patterns.iter().map(|pattern| (*pattern).to_owned()));
-            let index = RouteIndex::new(table);
+            let dial_plan =
+                DialPlan::new(table(patterns.iter().map(|pattern| (*pattern).to_owned())));
             for number in 1..5_usize.pow(4) {
                 let user = [1, 5, 25, 125]
                     .map(|unit| letters[number / unit % 5])
@@ -277,16 +249,15 @@ mod tests {
                 );
                 let invite = Message::parse(invite.into()).unwrap();
                 let source = std::net::IpAddr::from([192, 0, 2, 1]).into();
-                let [indexed, scanned] = [Some(&index), None].map(|index| {
-                    Lookup {
-                        table,
-                        index,
-                        settings: TableSettings::NONE,
-                    }
-                    .route(&invite, source)
-                    .map(|route| route.position)
-                });
-                assert_eq!(indexed, scanned, "{user} {patterns:?}");
+                let indexed = dial_plan.matching_route(&invite, source);
+                let input = MatchInput::new(&invite, None);
+                let mut routes = dial_plan.config.routes.iter();
+                let scanned = routes.position(|route| route.matches.test(&input).is_ok());
+                assert_eq!(
+                    indexed.map(|found| found.position),
+                    scanned,
+                    "{user} {patterns:?}"
+                );
             }
         }
     }

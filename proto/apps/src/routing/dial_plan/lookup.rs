@@ -13,16 +13,15 @@ use callring_sip::Uri;
 use callring_sip::registrar::proxied;
 use serde::{Deserialize, Serialize};
 
-use super::index::RouteIndex;
+use super::DialPlan;
 use super::matching::{Groups, MatchInput, Origin};
-use super::route_entry::{RouteEntry, TableSettings};
+use super::route::{REGISTERED, Route};
 use super::variables::Variables;
-use super::{REGISTERED, Routes};
 use crate::routing::header_policy::{AddressField, HeaderPolicy};
 use crate::routing::identity::{IdentityFilter, Party, Trust};
 use crate::routing::router::{Plan, Router as _};
-use crate::routing::template::{AddressTemplate, Value};
-use crate::routing::{balance, peers, route_webhook, template};
+use crate::routing::template::{self, AddressTemplate, Value};
+use crate::routing::{balance, peers, route_webhook};
 
 /// Why the routing table rejects a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,7 +53,7 @@ impl From<RouteRejection> for Reply {
 
 /// The decision for a request, and the route that it is derived from.
 pub(super) struct RoutedPlan<'t> {
-    pub(super) route: RouteEntry<'t>,
+    pub(super) route: &'t Route,
     pub(super) plan: Plan,
 }
 
@@ -82,63 +81,42 @@ impl ProxiedContact {
     }
 }
 
-/// A routing table with its settings, and with its index if it has one.
+/// The route that matches a request.
 #[derive(Clone, Copy)]
-pub(super) struct Lookup<'t> {
-    pub(super) table: &'t Routes,
-    pub(super) index: Option<&'t RouteIndex>,
-    pub(super) settings: &'t TableSettings,
+pub(super) struct MatchedRoute<'t> {
+    /// The position in the table, counted from 0.
+    pub(super) position: usize,
+    pub(super) route: &'t Route,
 }
 
-impl<'t> Lookup<'t> {
-    fn route_at(self, position: usize) -> Option<RouteEntry<'t>> {
-        let route = self.table.routes.get(position)?;
-        Some(RouteEntry::new(
-            position,
-            route,
-            self.settings.routes.get(position),
-        ))
-    }
-
-    /// Returns all routes, in order of precedence.
-    pub(super) fn routes(self) -> impl Iterator<Item = RouteEntry<'t>> {
-        (0..self.table.routes.len()).filter_map(move |position| self.route_at(position))
-    }
-
+impl DialPlan {
     /// Returns the first matching route, with its captures.
-    fn find<'m>(self, input: &'m MatchInput<'m>) -> Option<(RouteEntry<'t>, Groups<'m>)> {
-        let test = |position: usize| {
-            let route = self.route_at(position)?;
+    fn find<'m>(&self, input: &'m MatchInput<'m>) -> Option<(MatchedRoute<'_>, Groups<'m>)> {
+        self.index.candidates(&input.uris).find_map(|position| {
+            let route = self.config.routes.get(position)?;
             let is_eligible = match input.origin {
                 Origin::Admitted => true,
-                Origin::Unverified => route.options.server_authenticates,
+                Origin::Unverified => route.server_authenticates,
                 Origin::Application(_) => !route.targets.is_empty(),
             };
             if !is_eligible {
                 return None;
             }
 
-            Some((route, route.conditions.test(input).ok()?))
-        };
-
-        match self.index {
-            Some(index) => index.candidates(&input.uris).find_map(test),
-            None => (0..self.table.routes.len()).find_map(test),
-        }
+            let groups = route.matches.test(input).ok()?;
+            Some((MatchedRoute { position, route }, groups))
+        })
     }
 
     /// Admits the sender, and prepares its request for matching.
     pub(super) fn admit<'m>(
-        self,
+        &'m self,
         request: &'m Message,
         source: Source<'m>,
-    ) -> Result<MatchInput<'m>, RouteRejection>
-    where
-        't: 'm,
-    {
-        match self.table.admit(source) {
+    ) -> Result<MatchInput<'m>, RouteRejection> {
+        match self.admit_source(source) {
             // The request may select another of several peers at one address.
-            Ok(Some(_)) => Ok(MatchInput::new(request, self.table.caller(request, source))),
+            Ok(Some(_)) => Ok(MatchInput::new(request, self.caller(request, source))),
             // The sender is no peer, but it has authenticated or the table is open.
             Ok(None) => Ok(MatchInput::new(request, None)),
             Err(status) => self.admit_unverified(request).ok_or_else(|| {
@@ -149,8 +127,8 @@ impl<'t> Lookup<'t> {
     }
 
     /// Admits the request of an unknown source if it matches a route whose servers authenticate it.
-    fn admit_unverified(self, request: &Message) -> Option<MatchInput<'_>> {
-        if !self.settings.has_authenticating_server {
+    fn admit_unverified<'m>(&self, request: &'m Message) -> Option<MatchInput<'m>> {
+        if !self.summary.has_authenticating_server {
             return None;
         }
 
@@ -161,25 +139,25 @@ impl<'t> Lookup<'t> {
     }
 
     /// Returns the route that matches a request, if its sender is admitted.
-    pub(super) fn route(self, request: &Message, source: Source<'_>) -> Option<RouteEntry<'t>> {
+    pub(super) fn matching_route(
+        &self,
+        request: &Message,
+        source: Source<'_>,
+    ) -> Option<MatchedRoute<'_>> {
         let input = self.admit(request, source).ok()?;
-        self.find(&input).map(|(route, _)| route)
+        self.find(&input).map(|(found, _)| found)
     }
 
     /// Returns the placement constraint of the matching route.
     /// See [`callring_app::Choose::placing`].
-    pub(super) fn placement(self, request: &Message, source: Source<'_>) -> PlacementHint<'t> {
-        let has_placement = match self.index {
-            Some(index) => index.has_placement,
-            None => self.routes().any(|route| route.has_placement()),
-        };
-        if !has_placement {
+    pub(super) fn placement(&self, request: &Message, source: Source<'_>) -> PlacementHint<'_> {
+        if !self.summary.has_placement {
             return PlacementHint::default();
         }
 
-        let input = MatchInput::new(request, self.table.caller(request, source));
+        let input = MatchInput::new(request, self.caller(request, source));
         match self.find(&input) {
-            Some((route, _)) => route.placement.hint(request),
+            Some((found, _)) => found.route.placement.hint(request),
             None => PlacementHint::default(),
         }
     }
@@ -187,32 +165,30 @@ impl<'t> Lookup<'t> {
     /// Admits the sender, and returns the application and replication mode of the matching route.
     /// See [`callring_app::Choose::choose`].
     pub(super) fn application(
-        self,
+        &self,
         request: &Message,
         source: Source<'_>,
     ) -> Result<AppSelection, u16> {
         // Test the source alone first. A `MatchInput` is then prepared only for a sender that is
         // not admitted by its source.
-        if self.table.admit(source).is_err() {
+        if self.admit_source(source).is_err() {
             self.admit(request, source)
                 .map_err(|rejection| rejection.status)?;
         }
 
-        let has_selection = match self.index {
-            Some(index) => index.has_selection,
-            None => self.routes().any(|route| route.has_selection()),
-        };
-        if !has_selection {
+        if !self.summary.has_selection {
             return Ok(AppSelection::default());
         }
 
-        let route = self.route(request, source);
-        Ok(route.map(|route| route.selection).unwrap_or_default())
+        let found = self.matching_route(request, source);
+        Ok(found
+            .map(|found| found.route.selection())
+            .unwrap_or_default())
     }
 
     /// Routes a MESSAGE outside a dialog. See [`callring_app::Choose::pass`].
     pub(super) fn message_route(
-        self,
+        &self,
         request: &Message,
         source: Source<'_>,
     ) -> Result<OutOfDialogRoute, u16> {
@@ -223,24 +199,21 @@ impl<'t> Lookup<'t> {
         let hash = |sum: u64, byte: u8| sum.wrapping_mul(31).wrapping_add(byte.into());
         let targets = plan.ordered_targets(request.call_id().bytes().fold(7, hash));
 
-        let from = Party::from_request(self.table, request, source);
+        let from = Party::from_request(self, request, source);
         Ok(self.proxied(&Plan { targets, ..plan }, request, source, from))
     }
 
     /// Converts a plan for a request that is proxied: returns its targets without their `;peer=`
     /// suffix, and the header fields that they get. `from` is the request's sender.
     pub(super) fn proxied(
-        self,
+        &self,
         plan: &Plan,
         request: &Message,
         source: Source<'_>,
         from: Party,
     ) -> OutOfDialogRoute {
         // Any of the targets may receive the request, so apply the lowest of their trust levels.
-        let trusts = plan
-            .targets
-            .iter()
-            .map(|to| Trust::of_target(self.table, to));
+        let trusts = plan.targets.iter().map(|to| Trust::of_target(self, to));
         let to = Party::new(trusts.min().unwrap_or_default());
 
         OutOfDialogRoute {
@@ -252,13 +225,17 @@ impl<'t> Lookup<'t> {
                     uri.to_owned()
                 })
                 .collect(),
-            headers: IdentityFilter { from, to }.initial_headers(&plan.rules, request, source.user),
+            headers: IdentityFilter { from, to }.initial_headers(
+                &plan.header_policy,
+                request,
+                source.user,
+            ),
         }
     }
 
     /// Like [`Self::routed_plan`], but returns only the plan.
     pub(super) fn plan(
-        self,
+        &self,
         request: &Message,
         source: Source<'_>,
     ) -> Result<Plan, RouteRejection> {
@@ -267,51 +244,63 @@ impl<'t> Lookup<'t> {
 
     /// Admits the sender, and returns the matching route and its plan.
     pub(super) fn routed_plan(
-        self,
+        &self,
         request: &Message,
         source: Source<'_>,
-    ) -> Result<RoutedPlan<'t>, RouteRejection> {
+    ) -> Result<RoutedPlan<'_>, RouteRejection> {
         self.plan_of(&self.admit(request, source)?, source)
     }
 
     /// Like [`Self::routed_plan`], but skips admission, which has already produced `input`.
     pub(super) fn plan_of(
-        self,
+        &self,
         input: &MatchInput<'_>,
         source: Source<'_>,
-    ) -> Result<RoutedPlan<'t>, RouteRejection> {
+    ) -> Result<RoutedPlan<'_>, RouteRejection> {
         let request = input.request;
-        let Some((route, groups)) = self.find(input) else {
+        let Some((MatchedRoute { position, route }, groups)) = self.find(input) else {
             return Err(RouteRejection::new(404, "no route matches"));
         };
         // `permit` restricts the source address, which a call dialled by an application lacks.
         if !matches!(input.origin, Origin::Application(_))
-            && let Some(user) = Permit::denied_user(&route.options.permit, request, source.address)
+            && let Some(user) = Permit::denied_user(&route.permit, request, source.address)
         {
             let reason = format!("`permit` does not allow {user} from {}", source.address);
             return Err(RouteRejection::new(403, reason));
         }
 
         let variables = Variables {
-            matches: route.conditions,
+            matches: &route.matches,
             groups,
             input,
             source,
         };
-        let address_and_peer = (source.address, input.peer);
         let mut plan = Plan {
-            targets: self.targets(&route, &variables)?,
+            targets: self.targets(route, &variables)?,
             ring_timeout: route.ring_timeout,
-            is_emergency: route.options.is_emergency,
-            weights: route.weights.to_vec(),
-            rules: expand_policy(route.header_policy, &variables)?,
+            is_emergency: route.is_emergency,
+            weights: route.weights.clone(),
+            balance: route.balance,
+            round_robin_counter: position,
+            failover: route.failover.clone(),
+            rings_again: route.rings_again,
+            redials: route.redials,
+            hold: route.hold.clone(),
+            header_policy: expand_policy(&route.header_policy, &variables)?,
             redirects: route.redirects,
-            ask: route.webhook.map(|hook| {
-                route_webhook::task(&hook.url, hook.timeout, request, address_and_peer)
+            transfers: route.transfers,
+            webhook: route.webhook.as_ref().map(|webhook| {
+                route_webhook::task(
+                    &webhook.url,
+                    webhook.timeout,
+                    request,
+                    source.address,
+                    input.peer,
+                )
             }),
         };
 
-        if let Some(template) = &route.options.hash_on {
+        if let Some(template) = &route.hash_on {
             balance::order_by_hash(&mut plan, &hash_key(template, &variables)?);
         }
 
@@ -320,14 +309,14 @@ impl<'t> Lookup<'t> {
 
     /// Expands the target templates of a route.
     fn targets(
-        self,
-        route: &RouteEntry<'_>,
+        &self,
+        route: &Route,
         variables: &Variables<'_>,
     ) -> Result<Vec<String>, RouteRejection> {
         // If the Request-URI has no user, `sip:${uri.user}@HOST` would expand to an invalid URI. A
         // PBX has a rule for such calls, such as Asterisk's extension `s`, so on a route to a PBX
         // the target becomes `sip:HOST`.
-        let omits_user = route.options.server_authenticates
+        let omits_user = route.server_authenticates
             && matches!(variables.get("uri.user"), Value::Decoded(user) if user.is_empty());
 
         route
@@ -344,7 +333,7 @@ impl<'t> Lookup<'t> {
     }
 
     /// Expands the template `to` to a Request-URI or a registered user.
-    fn target(self, to: &str, variables: &Variables<'_>) -> Result<String, RouteRejection> {
+    fn target(&self, to: &str, variables: &Variables<'_>) -> Result<String, RouteRejection> {
         let expand = |to: &str| {
             let target = template::expand_target(to, &|name| variables.get(name));
             target.map_err(|reason| RouteRejection::incomplete("to", &reason))
@@ -379,8 +368,8 @@ impl<'t> Lookup<'t> {
     }
 
     /// Decodes the token in the Request-URI, if it has one and some route proxies REGISTER.
-    fn proxied_contact(self, input: &MatchInput<'_>) -> Option<ProxiedContact> {
-        if !self.settings.proxied_methods.contains(&Method::Register) {
+    fn proxied_contact(&self, input: &MatchInput<'_>) -> Option<ProxiedContact> {
+        if !self.summary.proxied_methods.contains(&Method::Register) {
             return None;
         }
 
@@ -391,14 +380,14 @@ impl<'t> Lookup<'t> {
 
     /// Returns the target for the registered user in the URI `named`. Many UAs address the server
     /// by IP address, which selects the first domain.
-    fn registered_target(self, named: &str, request: &Message) -> Result<String, RouteRejection> {
+    fn registered_target(&self, named: &str, request: &Message) -> Result<String, RouteRejection> {
         let no_user = || RouteRejection::incomplete("to", &format!("{named} names no user"));
         let uri = Uri::parse(named).map_err(|_| no_user())?;
         let user = uri.user_text().filter(|user| !user.is_empty());
         let user = user.ok_or_else(no_user)?;
 
         let host = uri.host;
-        let domains = &self.table.domains;
+        let domains = &self.config.domains;
         let domain = match domains
             .iter()
             .find(|domain| domain.eq_ignore_ascii_case(host.as_str()))

@@ -11,7 +11,7 @@ use callring_sip::registrar::aor_in;
 use super::DialPlan;
 use super::lookup::RoutedPlan;
 use crate::common::header_uri;
-use crate::routing::balance::{is_load_balanced, order_by_hash};
+use crate::routing::balance::order_by_hash;
 use crate::routing::identity::Party;
 use crate::routing::router::Router as _;
 
@@ -36,28 +36,27 @@ pub(super) enum ProxyDecision {
 
 /// Decides whether a request is proxied. See [`callring_app::Choose::proxy_route`].
 pub(super) fn decide(dial_plan: &DialPlan, request: &Message, source: Source<'_>) -> ProxyDecision {
-    let lookup = dial_plan.lookup();
     let method = request.method();
-    let domains = &lookup.table.domains;
+    let domains = &dial_plan.config.domains;
 
     // The built-in registrar serves its own domains. An IP address in To stands for the first.
     if *method == Method::Register && aor_in(request, domains).is_some() {
         return ProxyDecision::NotProxied;
     }
 
-    let RoutedPlan { route, mut plan } = match lookup.routed_plan(request, source) {
+    let RoutedPlan { route, mut plan } = match dial_plan.routed_plan(request, source) {
         Ok(found) => found,
         Err(rejection) => {
-            let has_route = lookup.route(request, source).is_some();
+            let has_route = dial_plan.matching_route(request, source).is_some();
             return without_plan(method, rejection.status, has_route);
         }
     };
-    if !route.options.is_proxy {
+    if !route.is_proxy {
         return ProxyDecision::NotProxied;
     }
 
     let is_unknown = source.user.is_none() && dial_plan.peer_from(source).is_none();
-    let is_unverified = route.options.server_authenticates && is_unknown;
+    let is_unverified = route.server_authenticates && is_unknown;
     // Any other MESSAGE is routed by `Choose::pass`.
     if *method == Method::Message && !is_unverified {
         return ProxyDecision::NotProxied;
@@ -65,13 +64,13 @@ pub(super) fn decide(dial_plan: &DialPlan, request: &Message, source: Source<'_>
 
     // A retry with credentials, and a PUBLISH with an entity tag, must reach the same server as the
     // sender's previous request. A route that spreads its load therefore hashes From.
-    let spreads = is_load_balanced(route.farm, &plan);
+    let spreads = plan.is_load_balanced();
     if spreads {
         order_by_hash(&mut plan, header_uri(request, "From"));
     }
 
-    let from = Party::from_request(lookup.table, request, source);
-    let mut proxied = lookup.proxied(&plan, request, source, from);
+    let from = Party::from_request(dial_plan, request, source);
+    let mut proxied = dial_plan.proxied(&plan, request, source, from);
     proxied.headers.retain(|(name, _)| name != "Supported");
     let fields = request
         .fields()

@@ -10,7 +10,8 @@ use callring_app::{Message, Source};
 use callring_sip::uri::{USER_UNRESERVED, user_address};
 use callring_sip::{NameAddr, Uri};
 
-use super::{Peer, Routes};
+use super::route::RoutingConfig;
+use crate::routing::Peer;
 use crate::routing::template::percent_encode;
 
 /// A call to test a dial plan with. Only `uri` is required.
@@ -55,7 +56,7 @@ impl TestCaller {
 impl TestCall {
     /// Returns a caller that meets the criteria of `peer`, unless `user` or `source` overrides
     /// them.
-    pub(super) fn caller(&self, table: &Routes) -> Result<TestCaller, String> {
+    pub(super) fn caller(&self, table: &RoutingConfig) -> Result<TestCaller, String> {
         let peer = self.peer.as_deref().map(|name| find_peer(table, name));
         let peer = peer.transpose()?;
         let user = self.user.as_deref().map(|user| qualify(table, user));
@@ -90,7 +91,7 @@ impl TestCall {
     /// Builds the INVITE of this call. `ours` is its host if the registrar has no domain.
     pub(super) fn invite(
         &self,
-        table: &Routes,
+        table: &RoutingConfig,
         caller: &TestCaller,
         ours: &str,
     ) -> Result<Message, String> {
@@ -136,7 +137,7 @@ fn address_of(peer: &Peer) -> Option<IpAddr> {
     in_network.or_else(|| peer.rules.addresses.first().map(SocketAddr::ip))
 }
 
-fn find_peer<'t>(table: &'t Routes, name: &str) -> Result<&'t Peer, String> {
+fn find_peer<'t>(table: &'t RoutingConfig, name: &str) -> Result<&'t Peer, String> {
     let peer = table.peers.iter().find(|peer| peer.rules.name == name);
     peer.ok_or_else(|| {
         let names: Vec<_> = table.peers.iter().map(|peer| &peer.rules.name).collect();
@@ -148,7 +149,7 @@ fn find_peer<'t>(table: &'t Routes, name: &str) -> Result<&'t Peer, String> {
 }
 
 /// Returns `name@domain`, in the registrar's first domain unless `user` names another.
-fn qualify(table: &Routes, user: &str) -> Result<String, String> {
+fn qualify(table: &RoutingConfig, user: &str) -> Result<String, String> {
     let first = table.domains.first();
     let first = first.ok_or("no caller can authenticate, because no users are configured")?;
     let (name, domain) = user.rsplit_once('@').unwrap_or((user, first));

@@ -52,7 +52,7 @@ fn subscription_without_outcome_expires_after_bye() {
 
 fn route_with_pass_list(invite: &Message, source: Source<'_>) -> Result<Plan, Reply> {
     let mut plan = route(invite, source)?;
-    plan.rules.pass = vec!["X-*".to_owned()];
+    plan.header_policy.pass = vec!["X-*".to_owned()];
     Ok(plan)
 }
 

@@ -1,8 +1,6 @@
 //! The options that decide when a call moves on to its next target, and a webhook's headers.
 
-use std::collections::BTreeMap;
-
-use callring_apps::routing::{DialPlan, FailoverPolicy, RouteOptions, Routes};
+use callring_apps::routing::{DialPlan, FailoverPolicy, RoutingConfig};
 use callring_proto::app::Method;
 use callring_testkit::{ANSWER, B2buaFixture, CALLEE, CALLER, OFFER, OTHER, SECOND, request};
 
@@ -10,18 +8,18 @@ use super::peers::route_to;
 
 /// Starts a call to two gateways.
 fn dialling(change: impl FnOnce(&mut FailoverPolicy)) -> B2buaFixture {
-    let mut options = RouteOptions::default();
-    change(&mut options.failover);
-    let table = Routes {
-        routes: vec![route_to(
-            [CALLEE, OTHER]
-                .map(|address| format!("sip:1@{address}"))
-                .into(),
-        )],
+    let mut route = route_to(
+        [CALLEE, OTHER]
+            .map(|address| format!("sip:1@{address}"))
+            .into(),
+    );
+    change(&mut route.failover);
+    let table = RoutingConfig {
+        routes: vec![route],
         open: true,
-        ..Routes::default()
+        ..RoutingConfig::default()
     };
-    let plan = DialPlan::new(table).with_route_options(BTreeMap::from([(0, options)]));
+    let plan = DialPlan::new(table);
     let mut shard = B2buaFixture::with(plan);
     shard.dial("", OFFER);
     shard

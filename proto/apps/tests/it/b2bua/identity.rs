@@ -1,7 +1,7 @@
 //! Asserted identity is accepted from and sent to trusted peers only, and privacy requests are
 //! honoured. Each pairing of trust levels is tested with every kind of forwarded message.
 
-use callring_apps::routing::{AddressField, Peer, Routes};
+use callring_apps::routing::{AddressField, DialPlan, Peer, RoutingConfig};
 use callring_proto::app::{Choose as _, Message, Method, PeerRules, Source};
 use callring_proto::sip::stateless_proxy::forward_response;
 use callring_testkit::{
@@ -19,7 +19,7 @@ const NAMES: [&str; 5] = [
 ];
 const BOSS: &str = "<sip:boss@example.com>";
 
-fn routes([caller, callee]: [bool; 2], to: Vec<String>) -> Routes {
+fn routes([caller, callee]: [bool; 2], to: Vec<String>) -> RoutingConfig {
     let peer = |source: &str, trusted| Peer {
         rules: PeerRules {
             name: source.to_owned(),
@@ -29,20 +29,20 @@ fn routes([caller, callee]: [bool; 2], to: Vec<String>) -> Routes {
         trusted,
         ..Peer::default()
     };
-    Routes {
+    RoutingConfig {
         routes: vec![route_to(to)],
         peers: vec![peer("192.0.2.9/32", caller), peer("192.0.2.20/32", callee)],
         domains: vec!["example.com".to_owned()],
-        ..Routes::default()
+        ..RoutingConfig::default()
     }
 }
 
 /// Creates a shard on which caller and callee are trusted as given. The second target is no peer.
 pub(super) fn setup(trusted: [bool; 2]) -> B2buaFixture {
-    B2buaFixture::with(routes(
+    B2buaFixture::with(DialPlan::new(routes(
         trusted,
         [CALLEE, OTHER].map(|at| format!("sip:ivr@{at}")).into(),
-    ))
+    )))
 }
 
 fn identity_headers() -> String {
@@ -160,11 +160,11 @@ fn anonymous_from_neither_evades_the_route_nor_reveals_the_number() {
         (true, "<sip:a@h>", "", "", (own, 1, None)),
     ] {
         let mut routes = routes([false, trusted], vec![format!("sip:ivr@{CALLEE}")]);
-        let rules = &mut routes.routes[0].rules;
+        let rules = &mut routes.routes[0].header_policy;
         rules.add.push(("P-Asserted-Identity".into(), BOSS.into()));
         rules.drop.push(drop.into());
         rules.set_address(AddressField::From, own);
-        let mut shard = B2buaFixture::with(routes);
+        let mut shard = B2buaFixture::with(DialPlan::new(routes));
         let invite = request("INVITE", "c", 1, "1", extra).from(sender).tag("a");
         shard.receive(CALLER, invite.bytes());
         let sent = shard.last_request(CALLEE, &Method::Invite);
@@ -202,7 +202,7 @@ fn internal_host_names_are_hidden() {
 #[test]
 fn users_are_asserted_and_receive_public_identities() {
     let passed = |to: &str, user: Option<&str>, extra: &str| {
-        let routes = routes([user.is_none(), true], vec![to.to_owned()]);
+        let routes = DialPlan::new(routes([user.is_none(), true], vec![to.to_owned()]));
         let message = from_host("MESSAGE", "example.com", extra).parsed();
         let source = Source {
             user,

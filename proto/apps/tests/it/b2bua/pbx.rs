@@ -4,13 +4,10 @@ mod logins;
 mod office;
 mod spare;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use callring_apps::b2bua::B2bua;
-use callring_apps::routing::{
-    Balance, DialPlan, FarmOptions, HeaderPolicy, Matches, Peer, PlacementRule, Redirects, Route,
-    RouteOptions, Routes,
-};
+use callring_apps::routing::{Balance, DialPlan, Matches, Peer, Route, RoutingConfig};
 use callring_proto::app::{Apps, Message, Method, PeerRules};
 use callring_proto::base::quota::Quotas;
 use callring_proto::sip::HeaderName;
@@ -36,15 +33,10 @@ fn dial_plan(balance: Balance, hash_on: Option<&str>) -> DialPlan {
             ],
             ..matches
         },
-        to,
-        redirects: Redirects::Pass,
+        targets: to,
         ring_timeout: SECOND * 20,
-        weights: Vec::new(),
-        rules: HeaderPolicy::default(),
-        ask: None,
-        app: None,
-        early: None,
-        wish: PlacementRule::default(),
+        is_proxy: true,
+        ..Route::default()
     };
     let uri = |pattern| Matches {
         uri: Regex::new(pattern).ok(),
@@ -72,23 +64,20 @@ fn dial_plan(balance: Balance, hash_on: Option<&str>) -> DialPlan {
         }
     };
     let servers = SERVERS.map(|address| format!("sip:${{uri.user}}@{address}"));
-    let routes = Routes {
+    let routes = RoutingConfig {
         routes: vec![
-            route(uri(r"[:@]\w+\.pbx\.example$"), servers.into()),
+            Route {
+                server_authenticates: true,
+                balance,
+                hash_on: hash_on.map(str::to_owned),
+                ..route(uri(r"[:@]\w+\.pbx\.example$"), servers.into())
+            },
             route(uri("~"), vec!["registered".to_owned()]),
         ],
         peers: vec![peer("pbx", &SERVERS), peer("other", &[OTHER_TENANT])],
-        ..Routes::default()
+        ..RoutingConfig::default()
     };
-    let [mut open, mut closed] = [(); 2].map(|()| RouteOptions::default());
-    (open.is_proxy, open.server_authenticates, closed.is_proxy) = (true, true, true);
-    open.hash_on = hash_on.map(str::to_owned);
-    let mut farm = FarmOptions::default();
-    farm.balance = balance;
-    let options = BTreeMap::from([(0, open), (1, closed)]);
     DialPlan::new(routes)
-        .with_farms(vec![farm])
-        .with_route_options(options)
 }
 
 struct Site {

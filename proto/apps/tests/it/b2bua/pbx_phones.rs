@@ -4,9 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use callring_apps::b2bua::B2bua;
-use callring_apps::routing::{
-    DialPlan, HeaderPolicy, Matches, Peer, PlacementRule, Redirects, Route, RouteOptions, Routes,
-};
+use callring_apps::routing::{DialPlan, Matches, Peer, Route, RoutingConfig};
 use callring_proto::app::pbx_rules::{PbxRules, Permit, TlsServer, UserPattern};
 use callring_proto::app::{Apps, Method, PeerRules, RegistrarUrls};
 use callring_proto::base::flow::{TlsIdentity, Transport};
@@ -33,15 +31,10 @@ fn route(peer: Option<&str>, to: &str) -> Route {
             peer: peer.map(str::to_owned),
             ..Matches::default()
         },
-        to: vec![to.to_owned()],
-        redirects: Redirects::Pass,
+        targets: vec![to.to_owned()],
         ring_timeout: SECOND * 60,
-        weights: Vec::new(),
-        rules: HeaderPolicy::default(),
-        ask: None,
-        app: None,
-        early: None,
-        wish: PlacementRule::default(),
+        is_proxy: true,
+        ..Route::default()
     }
 }
 
@@ -53,28 +46,25 @@ fn apps() -> Apps {
         ..PeerRules::default()
     };
     let server = rules.addresses[0].ip();
-    let routes = Routes {
-        routes: vec![
-            route(Some("pbx"), "registered"),
-            route(None, "sip:${uri.user}@10.0.0.10"),
-        ],
+    let to_pbx = Route {
+        server_authenticates: true,
+        permit: vec![Permit {
+            users: UserPattern("3*".to_owned()),
+            networks: lan.clone(),
+        }],
+        ..route(None, "sip:${uri.user}@10.0.0.10")
+    };
+    let routes = RoutingConfig {
+        routes: vec![route(Some("pbx"), "registered"), to_pbx],
         peers: vec![Peer {
             sources: vec![server.into()],
             rules,
             ..Peer::default()
         }],
-        ..Routes::default()
+        ..RoutingConfig::default()
     };
 
-    let mut to_phones = RouteOptions::default();
-    to_phones.is_proxy = true;
-    let mut to_pbx = to_phones.clone();
-    to_pbx.server_authenticates = true;
-    to_pbx.permit = vec![Permit {
-        users: UserPattern("3*".to_owned()),
-        networks: lan.clone(),
-    }];
-    let plan = DialPlan::new(routes).with_route_options([(0, to_phones), (1, to_pbx)].into());
+    let plan = DialPlan::new(routes);
 
     let rules = PbxRules {
         local_networks: lan,

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use callring_apps::routing::{
-    HeaderPolicy, Matches, Peer, PlacementRule, Redirects, Route, Routes,
-};
+use callring_apps::routing::{DialPlan, Matches, Peer, Route, RoutingConfig};
 use callring_proto::app::{Method, PeerName, PeerRules};
 use callring_proto::base::peer::{PeerReport, PeerReportMap};
 use callring_testkit::{B2buaFixture, CALLEE, OTHER, SECOND, invite_to};
@@ -28,25 +26,19 @@ fn setup(office: PeerRules, carrier: PeerRules) -> B2buaFixture {
 /// A route for all calls to these targets.
 pub(crate) fn route_to(to: Vec<String>) -> Route {
     Route {
-        redirects: Redirects::Pass,
         matches: Matches::default(),
-        to,
+        targets: to,
         ring_timeout: SECOND * 20,
-        weights: Vec::new(),
-        rules: HeaderPolicy::default(),
-        ask: None,
-        app: None,
-        early: None,
-        wish: PlacementRule::default(),
+        ..Route::default()
     }
 }
 
 fn table(to: Vec<String>, peers: Vec<Peer>) -> B2buaFixture {
-    B2buaFixture::with(Routes {
+    B2buaFixture::with(DialPlan::new(RoutingConfig {
         routes: vec![route_to(to)],
         peers,
-        ..Routes::default()
-    })
+        ..RoutingConfig::default()
+    }))
 }
 
 fn calls(max_calls: u32) -> PeerRules {

@@ -1,7 +1,7 @@
 //! Each way in which a call can end gives its own reason code, the same in the CDR and the metrics.
 
 use callring_apps::B2bua;
-use callring_apps::routing::{Peer, Plan, Routes};
+use callring_apps::routing::{DialPlan, Peer, Plan, RoutingConfig};
 use callring_proto::app::{Apps, CdrSink, Message, Method, PeerRules, Source, TaskError};
 use callring_testkit::{B2buaFixture, CALLEE, OFFER, OTHER, SECOND, route};
 
@@ -112,15 +112,15 @@ fn peer_that_is_down_or_at_its_limit_is_the_reason() {
             options_interval: (max_calls > 0).then_some(SECOND),
             ..PeerRules::default()
         };
-        let routes = Routes {
+        let routes = DialPlan::new(RoutingConfig {
             routes: vec![route_to(vec![format!("sip:b@{CALLEE}")])],
             peers: vec![Peer {
                 rules,
                 ..Peer::default()
             }],
             open: true,
-            ..Routes::default()
-        };
+            ..RoutingConfig::default()
+        });
         let mut shard = B2buaFixture::running(Apps::from(B2bua::new(routes)).cdrs([CdrSink::File]));
         shard.advance(60 * SECOND);
         shard.caller("INVITE", 1, "", OFFER);

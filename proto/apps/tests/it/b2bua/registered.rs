@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use callring_apps::B2bua;
-use callring_apps::routing::{AddressField, HeaderPolicy, Plan};
+use callring_apps::routing::{AddressField, Plan};
 use callring_proto::app::{Apps, Login, Message, Method, Source, TaskError};
 use callring_proto::base::flow::{Flow, TlsIdentity, Transport};
 use callring_proto::base::task::Post;
@@ -41,7 +41,6 @@ pub(crate) fn setup_with(gr: &'static str, apps: fn(B2bua) -> Apps) -> B2buaFixt
         Ok(Plan {
             targets: vec![format!("registered:b@{REALM}{gr}")],
             ring_timeout: SECOND * 60,
-            rules: HeaderPolicy::default(),
             ..Plan::default()
         })
     };
@@ -144,9 +143,10 @@ pub(crate) fn respond(
 fn registered_ua_gets_the_addresses_of_the_route() {
     for to in [None, Some("<tel:2>")] {
         let mut plan = Plan::to(&format!("registered:b@{REALM}"));
-        plan.rules.set_address(AddressField::From, "<tel:1>");
+        plan.header_policy
+            .set_address(AddressField::From, "<tel:1>");
         if let Some(to) = to {
-            plan.rules.set_address(AddressField::To, to);
+            plan.header_policy.set_address(AddressField::To, to);
         }
         let route = move |_: &Message, _: Source<'_>| Ok(plan.clone());
         let mut shard = with_registrar(Apps::from(B2bua::new(route)));

@@ -1,9 +1,7 @@
 //! A request for a `sips:` URI continues over TLS, or not at all.
 
-use std::collections::BTreeSet;
-
 use callring_apps::B2bua;
-use callring_apps::routing::{DialPlan, Peer, Routes};
+use callring_apps::routing::{DialPlan, Peer, RoutingConfig, Transfers};
 use callring_proto::app::{Apps, Method};
 use callring_proto::base::flow::{Flow, Transport};
 use callring_testkit::{
@@ -18,13 +16,13 @@ use crate::registrar_fixture::{REALM, with_registrar};
 fn routed_to(targets: &[String]) -> B2buaFixture {
     let mut peer = Peer::default();
     peer.sources.push("192.0.2.0/24".parse().unwrap());
-    let plan = DialPlan::new(Routes {
+    peer.transfers = Transfers::Execute;
+    let plan = DialPlan::new(RoutingConfig {
         routes: vec![route_to(targets.to_vec())],
         peers: vec![peer],
         domains: vec![REALM.to_owned()],
-        ..Routes::default()
+        ..RoutingConfig::default()
     });
-    let plan = plan.with_transferring_peers(BTreeSet::from([String::new()]));
     with_registrar(Apps::from(B2bua::new(plan.clone())).chosen_by(plan))
 }
 

@@ -1,10 +1,9 @@
 //! The numbers that an application dials through the dial plan.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use callring_apps::remote::Remote;
-use callring_apps::routing::{DialPlan, Peer, RouteOptions, Routes};
+use callring_apps::routing::{DialPlan, Peer, RoutingConfig};
 use callring_proto::app::{Method, PeerRules};
 use callring_testkit::{CALLEE, OFFER, OTHER};
 use serde_json::json;
@@ -18,6 +17,7 @@ fn dial(caller: &str, is_emergency: bool, is_full: bool) -> AppFixture {
     let targets = [CALLEE, OTHER].map(|server| format!("sip:+4930123456@{server}"));
     let mut route = route_to(targets.into());
     route.matches.app = Some(caller.to_owned());
+    route.is_emergency = is_emergency;
     let carrier = Peer {
         rules: PeerRules {
             name: "carrier".to_owned(),
@@ -28,14 +28,12 @@ fn dial(caller: &str, is_emergency: bool, is_full: bool) -> AppFixture {
         ..Peer::default()
     };
 
-    let mut options = RouteOptions::default();
-    options.is_emergency = is_emergency;
-    let table = Routes {
+    let table = RoutingConfig {
         routes: vec![route],
         peers: vec![carrier],
-        ..Routes::default()
+        ..RoutingConfig::default()
     };
-    let plan = DialPlan::new(table).with_route_options(BTreeMap::from([(0, options)]));
+    let plan = DialPlan::new(table);
 
     let mut app = AppFixture::running(Remote::new(settings(false), Arc::new(plan)).into());
     app.shard.caller("INVITE", 1, "", OFFER);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use callring_apps::media_commands::MediaProfile;
 use callring_apps::remote::Remote;
-use callring_apps::routing::{DialPlan, Peer, Routes};
+use callring_apps::routing::{DialPlan, Peer, RoutingConfig};
 use callring_proto::app::Method::Invite;
 use callring_proto::base::flow::Transport;
 use callring_testkit::{ANSWER, CALLEE, CALLER, OFFER, OTHER};
@@ -19,15 +19,15 @@ use crate::registrar_fixture::REALM;
 fn with_srtp_peer(address: &str) -> AppFixture {
     let mut peer = Peer::default();
     peer.rules.name = "secure".to_owned();
+    peer.media_profile = Some(MediaProfile::Srtp);
     let address: SocketAddr = address.parse().unwrap();
     peer.sources.push(address.ip().into());
 
-    let routes = Routes {
+    let routes = RoutingConfig {
         peers: vec![peer],
-        ..Routes::default()
+        ..RoutingConfig::default()
     };
-    let profiles = [("secure".to_owned(), MediaProfile::Srtp)];
-    let plan = DialPlan::new(routes).with_media_profiles(profiles.into());
+    let plan = DialPlan::new(routes);
     AppFixture::running(Remote::new(settings(true), Arc::new(plan)).into())
 }
 

@@ -8,9 +8,7 @@ use std::time::Duration;
 
 use callring_apps::b2bua::B2bua;
 use callring_apps::b2bua::media_relay::Relay;
-use callring_apps::routing::{
-    Balance, DialPlan, FarmOptions, PassedTransfers, Peer, Redirects, Routes,
-};
+use callring_apps::routing::{Balance, DialPlan, Peer, Redirects, RoutingConfig, Transfers};
 use callring_proto::app::{Apps, CdrSink, Login, Message, Method, RegistrarRules, Users};
 use callring_proto::base::cdr::{CdrReceipt, RevisedCdr};
 use callring_proto::base::ids::CallId;
@@ -59,25 +57,28 @@ pub(super) struct Setup {
 }
 
 impl Setup {
-    fn dial_plan(self, table: Routes) -> DialPlan {
-        let names = |names: &[&str]| names.iter().copied().map(str::to_owned).collect();
-        let farms = self.balanced.iter().chain(self.redialled).map(|route| {
-            let mut farm = FarmOptions::default();
-            farm.route = *route;
-            farm.redial = self.redialled.contains(route);
-            if self.balanced.contains(route) {
-                farm.balance = Balance::LeastCalls;
+    fn dial_plan(self, mut table: RoutingConfig) -> DialPlan {
+        for (ua, route) in table.routes.iter_mut().enumerate() {
+            route.redials = self.redialled.contains(&ua);
+            if self.balanced.contains(&ua) {
+                route.balance = Balance::LeastCalls;
             }
-            farm
-        });
+            if self.passing_routes.contains(&ua) {
+                route.transfers = Transfers::Pass;
+            }
+        }
+
+        let transferring = self.transferring.unwrap_or(&["phones", "guests"]);
+        for peer in &mut table.peers {
+            let name = peer.rules.name.as_str();
+            if transferring.contains(&name) {
+                peer.transfers = Transfers::Execute;
+            } else if self.passing_peers.contains(&name) {
+                peer.transfers = Transfers::Pass;
+            }
+        }
 
         DialPlan::new(table)
-            .with_farms(farms.collect())
-            .with_transferring_peers(names(self.transferring.unwrap_or(&["phones", "guests"])))
-            .with_passed_transfers(PassedTransfers {
-                peers: names(self.passing_peers),
-                routes: self.passing_routes.iter().copied().collect(),
-            })
     }
 
     fn apps(self) -> Apps {
@@ -98,21 +99,21 @@ impl Setup {
                 .checked_sub(1)
                 .map_or("0".to_owned(), |index| format!("20{index}"));
             if self.has_registrar && at != CARRIER {
-                route.to = vec![format!("registered:{user}")];
+                route.targets = vec![format!("registered:{user}")];
             }
             route.matches.uri = Some(format!("^sip:{user}").parse().unwrap());
             route.matches.peer = (at == CARRIER).then(|| "phones".to_owned());
             (route.redirects, route.ring_timeout) = (self.redirects, SECOND * 50);
             route
         });
-        let mut table = Routes {
+        let mut table = RoutingConfig {
             routes: routes.collect(),
             peers: vec![
                 peer("carrier", &[CALLER]),
                 peer("phones", &ADDRESSES[DESK..THIRD]),
                 peer("guests", &ADDRESSES[THIRD..]),
             ],
-            ..Routes::default()
+            ..RoutingConfig::default()
         };
         if self.omits_carrier {
             table.peers.remove(CARRIER);

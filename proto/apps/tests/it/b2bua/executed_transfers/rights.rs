@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use callring_apps::b2bua::B2bua;
-use callring_apps::routing::{DialPlan, Peer, Redirects, Routes};
+use callring_apps::routing::{DialPlan, Peer, Redirects, RoutingConfig};
 use callring_proto::app::{Apps, Method};
 use callring_proto::base::flow::Transport;
 use callring_proto::base::ids::CallId;
@@ -222,13 +222,13 @@ fn path_of_a_registration_does_not_lead_to_another_server() {
         (phones.rules.name, phones.sources) =
             ("phones".into(), [CALLER, CALLEE].map(network).into());
         let targets = ["registered:b".to_owned(), format!("sip:trunk@{OTHER}")];
-        let table = Routes {
+        let table = DialPlan::new(RoutingConfig {
             routes: targets.map(|target| route_to(vec![target])).into(),
             peers: vec![phones],
             domains: vec![REALM.to_owned()],
-            ..Routes::default()
-        };
-        let apps = Apps::from(B2bua::new(DialPlan::new(table.clone())));
+            ..RoutingConfig::default()
+        });
+        let apps = Apps::from(B2bua::new(table.clone()));
         let mut shard = with_registrar(apps.chosen_by(table));
 
         let flow = registered::connect(&mut shard, (1, 5060), Transport::Tcp, CALLEE);
@@ -267,11 +267,11 @@ fn requests_in_the_dialog_of_an_endpoint_do_not_follow_its_contact_to_a_trunk() 
     phones.sources = vec![CALLER.parse::<SocketAddr>().unwrap().ip().into()];
     trunk.rules.name = "trunk".into();
     trunk.rules.addresses = vec![OTHER.parse().unwrap()];
-    let table = Routes {
+    let table = DialPlan::new(RoutingConfig {
         routes: vec![route_to(vec![format!("sip:b@{CALLEE}")])],
         peers: vec![phones, trunk],
-        ..Routes::default()
-    };
+        ..RoutingConfig::default()
+    });
 
     for field in ["Contact", "Record-Route"] {
         let apps = Apps::from(B2bua::new(table.clone())).chosen_by(table.clone());

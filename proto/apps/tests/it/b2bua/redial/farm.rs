@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use callring_apps::b2bua::B2bua;
 use callring_apps::b2bua::media_relay::Relay;
-use callring_apps::routing::{Balance, DialPlan, FarmOptions, Peer, Routes};
+use callring_apps::routing::{Balance, DialPlan, Peer, RoutingConfig};
 use callring_proto::app::{Apps, Method, PeerRules};
 use callring_proto::base::peer::{
     DrainMode, DrainSetting, PORT_CHECK_TASK, PeerReportMap, merge_reports,
@@ -53,12 +53,11 @@ impl Setup {
         let mut route = route_to(SERVERS.map(|address| format!("sip:ivr@{address}")).into());
         route.ring_timeout = self.ring_timeout.unwrap_or(route.ring_timeout);
         route.weights.clone_from(&self.weights);
-        let mut farm = FarmOptions::default();
-        (farm.balance, farm.redial) = (self.balance, !self.hangs_up);
-        farm.hold = self.relays.then(|| "/hold.wav".to_owned());
+        (route.balance, route.redials) = (self.balance, !self.hangs_up);
+        route.hold = self.relays.then(|| "/hold.wav".to_owned());
         let mut phones = Peer::default();
         phones.sources.push("192.0.2.9/32".parse().unwrap());
-        let routes = Routes {
+        let routes = RoutingConfig {
             routes: vec![route],
             peers: vec![
                 phones,
@@ -68,9 +67,9 @@ impl Setup {
                     ..Peer::default()
                 },
             ],
-            ..Routes::default()
+            ..RoutingConfig::default()
         };
-        let app = B2bua::new(DialPlan::new(routes).with_farms(vec![farm]));
+        let app = B2bua::new(DialPlan::new(routes));
         if self.relays {
             Apps::from(Relay(app.clone())).with(app)
         } else {

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 
 use callring_apps::b2bua::auto_relay::AutoRelay;
 use callring_apps::media_commands::MediaProfile::{self, Rtp, Srtp};
-use callring_apps::routing::{DialPlan, FarmOptions};
+use callring_apps::routing::{DialPlan, RoutingConfig, Transfers};
 use callring_proto::app::{Apps, Method};
 use callring_testkit::SECOND;
 
-use super::peer_profiles::{conversions, dial_plan, encrypted};
+use super::peer_profiles::{conversions, encrypted, routing};
 use super::{
     B2bua, B2buaFixture, CALLEE, CALLER, LOST, OTHER, RelayFixture, Transport, host, registered,
     sdp,
@@ -22,18 +22,22 @@ fn automatic(b2bua: B2bua) -> Apps {
     AutoRelay::new(b2bua, BTreeSet::new()).into()
 }
 
-fn with_plan(plan: DialPlan) -> RelayFixture {
+fn with_routing(routing: RoutingConfig) -> RelayFixture {
+    let plan = DialPlan::new(routing);
     RelayFixture::at(B2buaFixture::running(automatic(B2bua::new(plan))))
 }
 
 /// The profiles are those of the caller and of the route's two targets.
 fn fixture(profiles: [Option<MediaProfile>; 3]) -> RelayFixture {
-    with_plan(dial_plan(profiles))
+    with_routing(routing(profiles))
 }
 
 /// Like [`fixture`], with `media = "direct"` in the route.
 fn direct_fixture(profiles: [Option<MediaProfile>; 3]) -> RelayFixture {
-    let app = AutoRelay::new(B2bua::new(dial_plan(profiles)), ["1".to_owned()].into());
+    let app = AutoRelay::new(
+        B2bua::new(DialPlan::new(routing(profiles))),
+        ["1".to_owned()].into(),
+    );
     RelayFixture::at(B2buaFixture::running(app.into()))
 }
 
@@ -174,8 +178,9 @@ fn later_target_that_requires_srtp_is_offered_it() {
 
 #[test]
 fn transfer_target_that_requires_srtp_is_offered_it() {
-    let plan = dial_plan([None, None, Some(Srtp)]);
-    let mut rig = with_plan(plan.with_transferring_peers([CALLEE.to_owned()].into()));
+    let mut routing = routing([None, None, Some(Srtp)]);
+    routing.peers[1].transfers = Transfers::Execute;
+    let mut rig = with_routing(routing);
     rig.connect(&sdp("a", ""), &sdp("b", ""));
 
     let refer_to = "Refer-To: <sip:ivr@192.0.2.1>\r\n";
@@ -188,9 +193,10 @@ fn transfer_target_that_requires_srtp_is_offered_it() {
 
 #[test]
 fn redial_offers_srtp_with_a_key_after_a_server_with_rtp() {
-    let mut farm = FarmOptions::default();
-    farm.redial = true;
-    let mut rig = with_plan(dial_plan([None, Some(Rtp), Some(Srtp)]).with_farms(vec![farm]));
+    let mut routing = routing([None, Some(Rtp), Some(Srtp)]);
+    let route = &mut routing.routes[0];
+    route.redials = true;
+    let mut rig = with_routing(routing);
     rig.connect(&sdp("a", ""), &sdp("b", ""));
 
     rig.shard.caller("INFO", 2, "", "");
@@ -205,9 +211,10 @@ fn redial_offers_srtp_with_a_key_after_a_server_with_rtp() {
 
 #[test]
 fn route_with_a_hold_prompt_is_relayed() {
-    let mut farm = FarmOptions::default();
-    (farm.redial, farm.hold) = (true, Some("/hold.wav".to_owned()));
-    let mut rig = with_plan(dial_plan([None; 3]).with_farms(vec![farm]));
+    let mut routing = routing([None; 3]);
+    let route = &mut routing.routes[0];
+    (route.redials, route.hold) = (true, Some("/hold.wav".to_owned()));
+    let mut rig = with_routing(routing);
     rig.connect(&sdp("a", ""), &sdp("b", ""));
     assert_eq!(rig.audio_hosts(CALLEE), ["e1"; 2]);
 }

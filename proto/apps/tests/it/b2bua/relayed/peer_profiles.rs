@@ -2,7 +2,7 @@
 
 use callring_apps::b2bua::media_relay::RelayContext;
 use callring_apps::media_commands::MediaProfile::{self, Rtp, Srtp};
-use callring_apps::routing::{DialPlan, Peer, Routes};
+use callring_apps::routing::{DialPlan, Peer, RoutingConfig};
 use callring_proto::app::Method;
 
 use super::{
@@ -15,30 +15,29 @@ pub(super) fn encrypted(host: &str) -> String {
 }
 
 /// The profiles are those of the caller and of the route's two targets.
-pub(super) fn dial_plan(profiles: [Option<MediaProfile>; 3]) -> DialPlan {
+pub(super) fn routing(profiles: [Option<MediaProfile>; 3]) -> RoutingConfig {
     let addresses = [CALLER, CALLEE, OTHER];
-    let peer = |address: &str| {
-        let mut peer = Peer::default();
+    let peer = |(address, media_profile): (&str, _)| {
+        let mut peer = Peer {
+            media_profile,
+            ..Peer::default()
+        };
         peer.sources
             .push(address.parse::<std::net::SocketAddr>().unwrap().ip().into());
         address.clone_into(&mut peer.rules.name);
         peer
     };
-    let routes = Routes {
+    RoutingConfig {
         routes: vec![route_to(
             [CALLEE, OTHER].map(|host| format!("sip:b@{host}")).into(),
         )],
-        peers: addresses.map(peer).into(),
-        ..Routes::default()
-    };
-
-    let named = addresses.into_iter().zip(profiles);
-    let named = named.filter_map(|(name, profile)| Some((name.to_owned(), profile?)));
-    DialPlan::new(routes).with_media_profiles(named.collect())
+        peers: addresses.into_iter().zip(profiles).map(peer).collect(),
+        ..RoutingConfig::default()
+    }
 }
 
 fn fixture(profiles: [Option<MediaProfile>; 3]) -> RelayFixture {
-    let app = Relay(B2bua::new(dial_plan(profiles)));
+    let app = Relay(B2bua::new(DialPlan::new(routing(profiles))));
     RelayFixture::at(B2buaFixture::running(app.into()))
 }
 
