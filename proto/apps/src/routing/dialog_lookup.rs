@@ -131,9 +131,8 @@ pub(crate) enum LookupSignal {
 }
 
 fn send<S>(call: &mut Call<'_, S>, to: CallId, signal: &LookupSignal) {
-    if let Ok(body) = serde_json::to_vec(signal) {
-        call.signal(to, body);
-    }
+    let body = serde_json::to_vec(signal).expect("a signal has only string keys");
+    call.signal(to, body);
 }
 
 /// Returns the key of the call of this cluster that has the dialog. Returns `None` if neither of

@@ -171,7 +171,7 @@ pub fn with_sample_values(template: &str) -> String {
     let sample = expand(template, &|_| Value::Captured("1"), |_, _| {
         UriPosition::Text
     });
-    sample.unwrap_or_default()
+    sample.expect("captured text is always valid as plain text")
 }
 
 /// Returns whether `text` ends inside a quoted string.

@@ -171,7 +171,7 @@ impl PushRequests {
             return None;
         }
 
-        let number = TaskId::try_from(self.0.len()).unwrap_or_default();
+        let number = TaskId::try_from(self.0.len()).expect("FORKS_MAX fits in a task ID");
         self.0.push(device);
         Some(number)
     }

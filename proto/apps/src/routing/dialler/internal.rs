@@ -66,7 +66,7 @@ impl InternalTarget {
             is_unencrypted: !dialog.flow.transport().is_secure(),
             executes_transfers: transfers == TransferPolicy::ExecuteAll,
         };
-        let request = serde_json::to_string(&request).unwrap_or_default();
+        let request = serde_json::to_string(&request).expect("strings and flags are valid JSON");
 
         Dial {
             to: format!("<{}>", self.party),
