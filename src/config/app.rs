@@ -1,9 +1,7 @@
 //! The applications' validated settings, from which the `Apps` of a node are built.
 //!
-//! An application is the built-in `answer`, the built-in `b2bua` with or without media relaying, or
-//! a *remote* one, whose logic runs in another program. The *dial plan* is the indexed form of the
-//! peers and routes, and selects the application for each new call. Every node runs all
-//! applications, because it may take over calls from a member with different routes.
+//! Every node runs all applications, because it may take over calls from a member with different
+//! routes. The [`DialPlan`] selects the application for each new call.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,9 +1,7 @@
 //! The keys of `[node]` that control call placement: sites, labels and admission.
 //!
-//! A *site* is a group of members that can fail as a whole, such as a data centre. Routes select
-//! members by their *labels*. `standby`, `ramp_up_s` and `back_off` reduce a member's share of the
-//! new calls that edge nodes distribute. An edge node receives SIP for the members, and owns no
-//! calls.
+//! Routes select members by their labels. `standby`, `ramp_up_s` and `back_off` reduce a member's
+//! share of the new calls that edge nodes distribute. See [`Placement`].
 
 use std::time::Duration;
 

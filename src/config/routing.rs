@@ -2,8 +2,7 @@
 //! peers.
 //!
 //! A route has a `match`, with regular expressions on the request, and an application. For `b2bua`
-//! it also has targets in `to`. These are *templates*: URIs with placeholders, such as `$1` for a
-//! group of a pattern.
+//! it also has targets in `to`. See [`Route::targets`] for their placeholders.
 //!
 //! [`validate`] checks each route on its own. The other public functions check the routes against
 //! the users and listeners, and `app_validation` calls them once those are known.

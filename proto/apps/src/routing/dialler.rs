@@ -1,9 +1,8 @@
 //! The parts of placing a call that routes and webhook applications share.
 //!
-//! `router` turns a request into a list of *targets*, the URIs to try. `rights` checks that the
-//! party that chose a target may call it, and starts the leg. `forking` rings all bindings of a
-//! registered user. This module decides which target is next, which responses lead to it, and which
-//! failure the caller finally receives (RFC 3261 16.7).
+//! `rights` checks that the party that chose a target may call it, and starts the leg. `forking`
+//! rings all bindings of a registered user. This module decides which of a plan's targets is next,
+//! which responses lead to it, and which failure the caller finally receives (RFC 3261 16.7).
 
 pub(crate) mod forking;
 pub(crate) mod internal;

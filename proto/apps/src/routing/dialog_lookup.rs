@@ -8,7 +8,7 @@
 //! signals are JSON, and members of different releases exchange them.
 //!
 //! A field or parameter called `name` is a dialog ID, and the *named* dialog is the one with that
-//! ID. An *internal dialog* links two calls of this cluster.
+//! ID.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -28,7 +28,7 @@ use crate::routing::router::Router;
 /// The timeout of a lookup. It is longer than a takeover of the queried call.
 pub(crate) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A dialog ID and the source that referred to it. Earlier builds write and read only the ID.
+/// A dialog ID and the source that referred to it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct DialogQuery {
     #[serde(flatten)]
@@ -48,7 +48,7 @@ pub(crate) enum Requester {
     Referrer(IpAddr),
 }
 
-/// The result of a lookup. Earlier builds write and read only the location.
+/// The result of a lookup.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct FoundDialog {
     #[serde(flatten)]

@@ -54,7 +54,6 @@ pub(crate) fn forwarded_require(request: &Message) -> Option<(String, String)> {
 }
 
 /// Returns whether a field with this name is per-leg and therefore never forwarded.
-#[doc(hidden)]
 pub fn is_reserved(name: &str) -> bool {
     is_per_leg(HeaderName::from_bytes(name.as_bytes()))
 }

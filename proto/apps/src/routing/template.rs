@@ -166,7 +166,6 @@ pub(super) fn placeholders(mut template: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Replaces each placeholder with `1`, so that the rest of a template can be checked.
-#[doc(hidden)]
 pub fn with_sample_values(template: &str) -> String {
     let sample = expand(template, &|_| Value::Captured("1"), |_, _| {
         UriPosition::Text
@@ -298,7 +297,6 @@ fn quote(text: &str) -> String {
 }
 
 /// Percent-encodes everything except letters, digits and `plain`. Existing escapes are kept.
-#[doc(hidden)]
 pub fn percent_encode(text: &str, plain: &[u8]) -> String {
     let mut out = String::with_capacity(text.len());
     for (index, byte) in text.bytes().enumerate() {

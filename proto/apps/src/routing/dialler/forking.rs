@@ -7,10 +7,6 @@
 //!
 //! The core reports the bindings whenever a UA registers. This module also polls while the call
 //! waits, because the member that is to send those reports may have failed.
-//!
-//! A *fork* is one INVITE to one binding, and a *flow* is the connection or address pair over which
-//! the binding was registered. A fork is *unresponsive* while it is still running, but has had no
-//! provisional response with a To tag.
 
 use std::time::Duration;
 
@@ -138,7 +134,8 @@ pub(crate) struct Forking<Id> {
     direct_forks: Vec<(Id, BindingId)>,
 }
 
-/// One ringing INVITE of a forked call.
+/// One INVITE to one binding. It is *unresponsive* while it is still running, but has had no
+/// provisional response with a To tag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Fork<Id> {
     leg: Id,

@@ -1,8 +1,9 @@
 //! The INVITE by which one call takes the place of a party in another call (SIP.md S7.2).
 //!
 //! An attended transfer or a pickup connects parties of two calls, which may have different owners.
-//! The calls are not merged. One dials the other over an *internal dialog*, whose messages stay
-//! inside the cluster, and the other puts that leg in the place of the dialog that is replaced.
+//! The calls are not merged. One dials the other over an
+//! [internal dialog](callring_app::internal_dialog), and the other puts that leg in the place of
+//! the dialog that is replaced.
 
 use std::time::Duration;
 
