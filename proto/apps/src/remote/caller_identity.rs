@@ -69,7 +69,7 @@ impl CallerIdentity {
         };
         let rank = |name: &str| FIELDS.iter().position(|field| is_among(name, &[field]));
 
-        let fields = [Trust::Stranger, Trust::User, Trust::Trusted].map(|trust| {
+        let fields = [Trust::Untrusted, Trust::User, Trust::Trusted].map(|trust| {
             let from = caller;
             let to = Party::new(trust);
             let mut fields = IdentityFilter { from, to }.initial_headers(&policy, invite, user);

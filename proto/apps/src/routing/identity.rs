@@ -69,7 +69,7 @@ pub(crate) const ANONYMOUS: &str = "\"Anonymous\" <sip:anonymous@anonymous.inval
 pub(crate) enum Trust {
     /// Its identity assertions are dropped, and it receives none.
     #[default]
-    Stranger,
+    Untrusted,
     /// An authenticated local user. Its assertions are dropped, but it receives identities that are
     /// not marked private.
     User,
@@ -88,7 +88,7 @@ impl Trust {
         match (is_trusted, is_user) {
             (true, _) => Self::Trusted,
             (false, true) => Self::User,
-            (false, false) => Self::Stranger,
+            (false, false) => Self::Untrusted,
         }
     }
 }
@@ -284,7 +284,7 @@ impl IdentityFilter {
             };
             self.from.trust == Trust::Trusted && self.to.trust >= required_trust
         } else {
-            self.to.trust != Trust::Stranger || !names_internal_host(name, value)
+            self.to.trust != Trust::Untrusted || !names_internal_host(name, value)
         };
         allowed && !self.is_private(name, value)
     }
@@ -362,7 +362,7 @@ impl IdentityFilter {
         let our_host = our_uri.host.as_str();
 
         let is_target_public = !is_internal_host(target_host);
-        let is_untrusted = self.to.trust == Trust::Stranger;
+        let is_untrusted = self.to.trust == Trust::Untrusted;
         // An internal host is hidden from a public target. From an untrusted target on a private
         // network, only internal names are hidden, and IP addresses are not. A local user sees
         // both.
