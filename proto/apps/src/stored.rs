@@ -11,11 +11,13 @@
 //! | `relay` | the states of relayed calls, and their requests to the engine | a tagged field |
 //! | `media` | media steps, their results, uploads and exits from rooms | a tagged field |
 //! | `remote` | the state of a webhook application | the JSON that follows the layout |
+//! | `routing` | parts of forking and of the header policy | the state that contains them |
 
 mod b2bua;
 mod media;
 mod relay;
 mod remote;
+mod routing;
 
 use callring_base::extension::{ExtensionError, Extensions, Tag};
 use serde::Serialize;

@@ -83,17 +83,6 @@ pub enum AddressField {
     AssertedIdentity,
 }
 
-impl AddressField {
-    /// Returns the start of the entry in `HeaderPolicy::drop` that holds this address.
-    const fn prefix(self) -> &'static str {
-        match self {
-            Self::From => "From: ",
-            Self::To => "To: ",
-            Self::AssertedIdentity => "P-Asserted-Identity: ",
-        }
-    }
-}
-
 /// Returns whether `rule` matches a field's name, which is written as `text`.
 fn matches_rule(rule: &str, name: HeaderName, text: &str) -> bool {
     let full = match name {
@@ -115,24 +104,6 @@ fn copy_fields(message: &Message, wanted: impl Fn(&Field<'_>) -> bool) -> Fields
 }
 
 impl HeaderPolicy {
-    /// Replaces an address in the INVITE to every target. `value` has no tag.
-    ///
-    /// The address is stored in `drop` as `Name: value`, which matches no field. It is therefore
-    /// replicated without a change to the layout of the call's state, and a member of an earlier
-    /// release ignores it.
-    pub fn set_address(&mut self, field: AddressField, value: &str) {
-        self.drop.retain(|rule| !rule.starts_with(field.prefix()));
-        self.drop.push(format!("{}{value}", field.prefix()));
-    }
-
-    /// Returns the replacement for an address, if one is set.
-    #[must_use]
-    pub fn address(&self, field: AddressField) -> Option<&str> {
-        self.drop
-            .iter()
-            .find_map(|rule| rule.strip_prefix(field.prefix()))
-    }
-
     /// Returns whether a field with this name, which is written as `text`, is forwarded.
     pub(crate) fn forwards(&self, name: HeaderName, text: &str) -> bool {
         let is_passed =

@@ -11,7 +11,6 @@
 use std::time::Duration;
 
 use callring_app::{Binding, Callee, EndCause, HangupOptions, Leg, Reason, Reply, Task, TaskId};
-use callring_sip::registrar::proxied;
 use serde::{Deserialize, Serialize};
 
 /// The time after an INVITE at which the bindings are looked up again if the UA has not responded.
@@ -31,7 +30,7 @@ const PUSH_RETRIES_MAX: usize = 2;
 type BindingId = u64;
 /// Identifies a *device*, which is one running UA. It is a [`Binding::phone`], and is stable across
 /// flows until the UA restarts.
-type DeviceId = u64;
+pub(crate) type DeviceId = u64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ForkTimer {
@@ -93,8 +92,8 @@ pub(crate) enum ForkingEnd {
     Unanswered(u16, Reason),
 }
 
-/// The state of a call that is forked to a registered user's bindings. Records hold it in postcard,
-/// so its layout is frozen.
+/// The state of a call that is forked to a registered user's bindings. Records hold it in postcard
+/// and in JSON, so the order of its fields and their serialised names are fixed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Forking<Id> {
     user: String,
@@ -120,11 +119,8 @@ pub(crate) struct Forking<Id> {
     /// The fork whose early media the caller receives.
     #[serde(rename = "heard")]
     early_media_fork: Option<Id>,
-    /// The dialled devices that support push notifications. [`proxied::follow`] also keeps its
-    /// hashes in this list, because the frozen layout has no field for them. The two kinds of entry
-    /// can be mixed, because the list is only searched by value.
     #[serde(rename = "sleepers")]
-    push_devices: Vec<DeviceId>,
+    known_devices: KnownDevices,
     /// The push notifications that were requested.
     #[serde(rename = "woken")]
     pushes: PushRequests,
@@ -146,6 +142,12 @@ struct Fork<Id> {
     #[serde(rename = "phone")]
     device: DeviceId,
 }
+
+/// The dialled devices that support push notifications, and the endpoints that the call follows
+/// across registrations. Only `stored::routing` reads the entries.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct KnownDevices(pub(crate) Vec<u64>);
 
 /// The push requests of one call: the device of each, at the index that is the number of its task.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -275,8 +277,7 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
             return None; // The result is for another user, such as an earlier target.
         }
 
-        let bindings: &[Binding] =
-            &proxied::follow(callee, lookup.bindings, &mut self.push_devices);
+        let bindings: &[Binding] = &self.known_devices.follow(callee, lookup.bindings);
         self.update_unresponsive(driver, bindings);
         // An unresponsive UA gets a push notification, but only after the first poll, so that it
         // has had time to respond.
@@ -393,8 +394,8 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
         driver.set_timer(ForkTimer::Probe, PROBE_DELAY);
 
         self.dialled.push(binding.id);
-        if binding.wake.is_some() && !self.push_devices.contains(&binding.phone) {
-            self.push_devices.push(binding.phone);
+        if binding.wake.is_some() {
+            self.known_devices.add_with_push(binding.phone);
         }
     }
 
@@ -436,7 +437,7 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
         rejection: Option<Reply>,
     ) -> Option<ForkingEnd> {
         let fork = self.forks.iter().find(|fork| fork.leg == leg)?;
-        let has_push = self.push_devices.contains(&fork.device);
+        let has_push = self.known_devices.has_push(fork.device);
 
         // A UA that cannot be reached has not rejected the call. It may still wake up and register.
         match &rejection {
