@@ -362,7 +362,7 @@ mod tests {
                 .app
                 .routing;
             assert_eq!(
-                (routes.open, routes.asks),
+                (routes.open, routes.challenges_unknown),
                 (open, challenges),
                 "{app}{users}"
             );

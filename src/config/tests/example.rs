@@ -36,7 +36,7 @@ fn example_accepts_calls_from_an_unknown_source() {
     for text in [EXAMPLE, &single.join("\n")] {
         let app = super::load_file(text).unwrap().app;
         let choice = app
-            .routing
+            .dial_plan()
             .choose(&invite, IpAddr::from([198, 51, 100, 7]).into());
         assert_eq!(choice.map(|choice| choice.app), Ok(None));
         assert_eq!(app.kind, AppKind::Answer);
