@@ -10,16 +10,15 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::call_state::read_state;
 use super::common::earliest;
 use super::context::ShardContext;
+use super::stored;
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
 use callring_base::limits::{REFRESH_PACE, T1_X64};
 use callring_base::time::Instant;
 use callring_cluster::recovery::ProbeEvent;
 use callring_cluster::wire::{self, Record};
-use callring_sip::call::SipCall;
 use callring_sip::dialog::{Dialog, DialogState};
 use callring_sip::message::Message;
 use callring_sip::method::Method;
@@ -61,11 +60,11 @@ pub(crate) struct DialogProbes {
 }
 
 fn confirmed_dialogs(record: &Record, now: Instant) -> Vec<Dialog> {
-    let Ok(state) = read_state(&record.state) else {
+    let Ok(state) = stored::read_snapshot(&record.state) else {
         return Vec::new();
     };
 
-    let call = SipCall::restore(state.base.sip, state.more, state.legs, now);
+    let call = state.sip.restore(now);
     let dialogs = call.legs().map(|(_, leg)| leg.dialog());
     dialogs
         .filter(|dialog| dialog.stage == DialogState::Confirmed)

@@ -55,18 +55,16 @@ mod proxy;
 mod registrar;
 mod shared_record;
 mod startup_hold;
+mod stored;
 mod subscriptions;
 mod trace;
 mod transport;
 
-#[doc(hidden)]
-pub use call_state::plain_state;
-#[doc(hidden)]
 pub use calls::task_right::TaskRight;
 pub use config::{Listener, Scope, ShardConfig};
 pub use dispatch::Shard;
 pub use dispatch::test_probe::{RecordProbe, ShardTableSizes};
 pub use originate::originate_once;
-#[doc(hidden)]
 pub use peers::register_now;
 pub use registrar::unregister;
+pub use stored::plain_state;

@@ -10,6 +10,7 @@
 
 use super::CallRunner;
 use crate::shard::call_state::ActiveCall;
+use crate::shard::stored;
 use callring_base::limits::APP_STATE_BYTES_MAX;
 use callring_base::time::Instant;
 use callring_cluster::policy::ReplicateFrom;
@@ -135,7 +136,7 @@ impl CallRunner<'_> {
         self.call.accounting.update_answer(&self.call.sip, age_ms);
         let AppState { bytes, has_faulted } = self.encode_app_state_or_fault();
         let end = ending(self.call);
-        let state = self.call.encode(bytes, now);
+        let state = stored::encode_call(self.call, bytes, now);
         self.cx
             .cluster
             .owned_mut(self.key)
@@ -228,7 +229,7 @@ impl CallRunner<'_> {
         delivery.pending &= pending;
         let cluster = &mut self.cx.cluster;
         if cluster.owned(self.key).is_active() && !cluster.owned(self.key).is_early() {
-            let state = self.call.encode(self.call.app_state(), now);
+            let state = stored::encode_call(self.call, self.call.app_state(), now);
             cluster
                 .owned_mut(self.key)
                 .replicate(state, ending(self.call), now);
@@ -242,7 +243,7 @@ impl CallRunner<'_> {
         self.call.end_lingering();
         self.call.accounting.cdr = None; // the call that won has the CDR
 
-        let state = self.call.encode(self.call.app_state(), now);
+        let state = stored::encode_call(self.call, self.call.app_state(), now);
         self.cx
             .cluster
             .owned_mut(self.key)

@@ -8,14 +8,12 @@
 //! A cause with a status explains only a rejection with that status: a busy callee explains the 486
 //! that the caller gets. A cause without one, such as a hang-up on another leg, explains any end.
 
-use data_encoding::BASE64_NOPAD;
 use serde::{Deserialize, Serialize};
 
 use super::{from_and_to, uri_of};
 use crate::shard::common::truncate_text;
 use callring_app::{Dial, Event};
 use callring_base::cdr::{CdrLeg, CdrTransfer};
-use callring_base::extension::{ExtensionError, Extensions, Suffix, Tag};
 use callring_base::limits::LEGS_PER_CALL_MAX;
 use callring_base::reason::{EndedBy, Outcome, Reason};
 use callring_base::time::{Duration, millis};
@@ -25,16 +23,10 @@ use callring_sip::leg::Leg;
 use callring_sip::message::Message;
 use callring_sip::method::Method;
 
-/// In a record, the accounting is a pseudo-entry of the list of peers under this leg ID, which no
-/// leg has. A member of an earlier release, which has no accounting, can therefore still decode the
-/// record and take the call over.
-const ACCOUNTING_ENTRY: LegId = LegId::NONE;
-
 /// The maximum number of causes that are remembered.
 const CAUSES_MAX: usize = 8;
-/// The maximum number of transfers in a CDR, and the tag of their extension field.
+/// The maximum number of transfers in a CDR.
 const TRANSFERS_MAX: usize = 32;
-const TRANSFERS_TAG: Tag = 1;
 
 /// If an answer waits this many milliseconds for replication, the call counts as answered only from
 /// the time at which the answer is sent.
@@ -49,14 +41,14 @@ pub(crate) struct CallAges {
     pub(crate) input_ms: u32,
 }
 
-/// The accounting state of one call. Its layout is part of the record, so new data goes into
-/// extension fields after it.
+/// The accounting state of one call. Its serialised fields are part of the call's record, so a new
+/// field is skipped here and added in [`crate::shard::stored`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Accounting {
     /// The causes so far, oldest first.
     causes: Vec<Cause>,
     /// The main leg, once it is known.
-    main: Option<LegId>,
+    pub(crate) main: Option<LegId>,
     /// Milliseconds from the start of the call to the answer.
     pub(crate) answered_ms: Option<u32>,
     /// This owner has answered the caller, and has not sent that response yet.
@@ -66,10 +58,10 @@ pub(crate) struct Accounting {
     pub(crate) end: Option<MainLegEnd>,
     /// Set if CDRs are enabled.
     pub(crate) cdr: Option<Box<CdrState>>,
-    /// The legs that were lost and redialled, if CDRs are enabled. This is an optional section.
-    #[serde(skip_serializing_if = "Vec::is_empty", skip_deserializing)]
+    /// The legs that were lost and redialled, if CDRs are enabled.
+    #[serde(skip)]
     pub(crate) lost_legs: Vec<CdrLeg>,
-    /// Set if CDRs are enabled and the call was transferred. This is an extension field.
+    /// Set if CDRs are enabled and the call was transferred.
     #[serde(skip)]
     pub(crate) transfers: Option<Box<Transfers>>,
 }
@@ -302,42 +294,10 @@ impl Accounting {
         self.cdr = Some(cdr);
     }
 
-    /// Returns the entry for the record, unless a successor can derive all that it needs from the
-    /// legs.
-    pub(super) fn encode(&self, has_ended: bool) -> Option<(LegId, String)> {
-        let has_unreported_outcome = !has_ended && (self.end.is_some() || !self.causes.is_empty());
-        if self.cdr.is_none() && !has_unreported_outcome {
-            return None;
-        }
-
-        let mut bytes = postcard::to_stdvec(self).expect("writing to a Vec cannot fail");
-        if let Some(transfers) = &self.transfers {
-            // Extension fields follow the last section, also if that is an empty list.
-            if self.lost_legs.is_empty() {
-                bytes.push(0);
-            }
-            let mut fields = Extensions::default();
-            fields.set(TRANSFERS_TAG, transfers);
-            bytes.extend(fields.encode());
-        }
-        Some((ACCOUNTING_ENTRY, BASE64_NOPAD.encode(&bytes)))
-    }
-
-    /// Removes the entry from a record's list of peers, and decodes it.
-    pub(super) fn take_from(
-        peers: &mut Vec<(LegId, String)>,
-    ) -> Result<Option<Self>, ExtensionError> {
-        let Some((_, text)) = peers.pop_if(|(leg, _)| *leg == ACCOUNTING_ENTRY) else {
-            return Ok(None);
-        };
-
-        let bytes = BASE64_NOPAD
-            .decode(text.as_bytes())
-            .map_err(|_| postcard::Error::DeserializeBadEncoding)?;
-        let (mut accounting, mut suffix) = Suffix::split::<Self>(&bytes)?;
-        accounting.lost_legs = suffix.section()?.unwrap_or_default();
-        accounting.transfers = suffix.finish()?.get(TRANSFERS_TAG)?;
-        Ok(Some(accounting))
+    /// Returns whether a successor could derive all that it needs from the legs.
+    pub(crate) fn is_derivable(&self, sip: &SipCall) -> bool {
+        let has_outcome = self.end.is_some() || !self.causes.is_empty();
+        self.cdr.is_none() && (!has_outcome || sip.ended().is_some())
     }
 
     /// Notes a cause. With a `status`, it replaces an earlier one for that status.
@@ -637,37 +597,5 @@ impl Accounting {
             self.finish(outcome, main_status.or(failure_status).unwrap_or(0), age_ms);
         }
         self.end.expect("`finish` sets the end")
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn released_accounting_is_read_unless_it_is_damaged() {
-        let golden = include_bytes!("../../../tests/golden/46a28dd8/accounting.bin");
-        let entry = |bytes: &[u8]| (ACCOUNTING_ENTRY, BASE64_NOPAD.encode(bytes));
-        let read = |bytes: &[u8]| Accounting::take_from(&mut vec![entry(bytes)]);
-        let mut accounting = Accounting {
-            main: Some(LegId::FIRST),
-            answered_ms: Some(1_500),
-            cdr: Some(Box::default()),
-            ..Accounting::default()
-        };
-        let original = postcard::to_stdvec(&accounting).unwrap().len();
-        let without_lost_legs = accounting.clone();
-        accounting.lost_legs.push(CdrLeg {
-            call_id: "lost".into(),
-            ..CdrLeg::default()
-        });
-        assert_eq!(postcard::to_stdvec(&accounting).unwrap(), golden);
-        assert_eq!(accounting.encode(false), Some(entry(golden)));
-        assert_eq!(read(golden), Ok(Some(accounting)));
-        assert_eq!(read(&golden[..original]), Ok(Some(without_lost_legs)));
-        for cut in (0..golden.len()).filter(|cut| *cut != original) {
-            assert!(read(&golden[..cut]).is_err(), "{cut} bytes");
-        }
-        assert!(Accounting::take_from(&mut vec![(ACCOUNTING_ENTRY, "not base64".into())]).is_err());
     }
 }

@@ -1,47 +1,27 @@
-//! An active call on its owner (SIP state, application and timers), and its encoding as a record's
-//! state.
-//!
-//! The encoded state is what replicas store, and what a takeover or the end of hibernation
-//! restores. Members of different releases must read each other's, so the layout has grown only at
-//! its end. Its first byte is the version: 1 is [`StateV1`], 2 is [`StateV2`] with optional
-//! trailing sections, and 3 is the same compressed. Times are stored as durations, because the
-//! members' clocks differ.
-//!
-//! A call *hibernates* while it is idle: only its encoded state is kept.
+//! An active call on its owner: its SIP state, application and timers.
 
 use std::any::Any;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-
 use super::accounting::{Accounting, CdrCoverage};
 use super::anti_amplification::SendBudget;
-use super::compress;
 use super::index_entry::IndexEntry;
 use super::lingering::Lingering;
 use super::pending_setup::PendingSetup;
-use super::tasks::{Tasks, TasksSnapshot};
+use super::snapshot::CallSnapshot;
+use super::tasks::Tasks;
 use crate::shard::common::earliest;
 use callring_app::{AnyApp, AppStateError, Apps, Event, InDialogRequest, SignalRejection, TimerId};
-use callring_base::extension::{ExtensionError, Suffix};
 use callring_base::flow::Flow;
 use callring_base::limits::PEERS_PER_CALL_MAX;
-use callring_base::time::{Duration, Instant, millis};
-use callring_cluster::wire::strip_envelope;
-use callring_sip::call::{OtherLegsSnapshot, SipCall};
+use callring_base::time::{Duration, Instant};
+use callring_sip::call::SipCall;
 use callring_sip::dialog::{Dialog, DialogRole, DialogState};
 use callring_sip::effect::{LegId, RequestId};
 use callring_sip::header::NameAddr;
-use callring_sip::leg::{Leg, LegSnapshot, LegSnapshotExt, PendingInviteSnapshot};
+use callring_sip::leg::Leg;
 use callring_sip::message::Message;
 use callring_sip::resolve::TargetSet;
-
-/// The newest version of the state's layout, which is its first byte. It is the layout of
-/// [`UNCOMPRESSED_VERSION`], compressed. Readers accept all versions.
-const STATE_VERSION: u8 = 3;
-/// The newest uncompressed layout.
-const UNCOMPRESSED_VERSION: u8 = 2;
 
 /// The maximum number of application timers per call. Further timers are not set.
 const TIMERS_MAX: usize = 32;
@@ -141,121 +121,15 @@ pub(crate) struct DeferredRequest {
     pub(crate) retry_at: Option<Instant>,
 }
 
-/// Version 1 of a record's state. The layout is frozen.
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct StateV1 {
-    /// The first leg.
-    pub(crate) sip: LegSnapshot,
-    pub(crate) app: String,
-    #[serde(with = "serde_bytes")]
-    pub(crate) app_state: Vec<u8>,
-    /// Each timer with its remaining milliseconds.
-    pub(crate) timers: Vec<(TimerId, u32)>,
-    pub(crate) age_ms: u32,
-}
-
-/// The current layout of a record's state.
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct StateV2 {
-    pub(crate) base: StateV1,
-    /// The fields of the first leg that version 1 lacks.
-    pub(crate) more: LegSnapshotExt,
-    /// All further legs.
-    pub(crate) legs: OtherLegsSnapshot,
-    /// Version of the application's state.
-    pub(crate) app_version: u16,
-    pub(crate) tasks: TasksSnapshot,
-    /// Legs that count as calls of a peer.
-    pub(crate) peers: Vec<(LegId, String)>,
-    /// The first optional trailing section.
-    #[serde(skip)]
-    pub(crate) pending_invites: PendingInvites,
-    /// The second trailing section: see [`ActiveCall::user`].
-    #[serde(skip)]
-    pub(crate) user: Option<(LegId, String)>,
-    /// The third trailing section. If there is no user, an empty user name precedes it.
-    #[serde(skip)]
-    pub(crate) lingering: Option<Box<Lingering>>,
-    /// In the record, this is the last entry of `peers`.
-    #[serde(skip)]
-    pub(crate) accounting: Option<Accounting>,
-}
-
-/// The legs whose INVITE is unsent, or in progress to one of several targets. Older members ignore
-/// this section.
-type PendingInvites = Vec<(LegId, PendingInviteSnapshot)>;
-
-impl From<StateV1> for StateV2 {
-    fn from(base: StateV1) -> Self {
-        Self {
-            base,
-            more: LegSnapshotExt::default(),
-            legs: OtherLegsSnapshot::default(),
-            app_version: 1,
-            tasks: TasksSnapshot::default(),
-            peers: Vec::new(),
-            pending_invites: Vec::new(),
-            user: None,
-            lingering: None,
-            accounting: None,
-        }
-    }
-}
-
-/// An error in decoding a record's state. Nothing was changed.
+/// Why a snapshot cannot become a call on this node. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum StateError {
-    #[error("the state has version {0}, but this build reads up to {STATE_VERSION}")]
-    Version(u8),
-    #[error("cannot decode the state: {0}")]
-    Body(#[from] ExtensionError),
-    #[error("cannot decompress the state")]
-    Compression,
+pub(crate) enum RestoreError {
     #[error("the state has duplicate legs or too many legs")]
     Legs,
     #[error("application {0} does not exist on this node")]
     App(String),
     #[error(transparent)]
     AppState(#[from] AppStateError),
-}
-
-fn read_plain(body: &[u8]) -> Result<StateV2, ExtensionError> {
-    let (mut state, mut suffix) = Suffix::split::<StateV2>(body)?;
-    state.accounting = Accounting::take_from(&mut state.peers)?;
-
-    state.pending_invites = suffix.section()?.unwrap_or_default();
-    let user = suffix.section::<(LegId, String)>()?;
-    state.user = user.filter(|(_, name)| !name.is_empty());
-    state.lingering = suffix.section()?;
-    suffix.finish()?;
-    Ok(state)
-}
-
-/// Decodes a record's state without restoring the call.
-pub(crate) fn read_state(state: &[u8]) -> Result<StateV2, StateError> {
-    match strip_envelope(state)?.split_first() {
-        Some((&1, body)) => Ok(Suffix::split::<StateV1>(body)?.0.into()),
-        Some((&UNCOMPRESSED_VERSION, body)) => Ok(read_plain(body)?),
-        Some((&STATE_VERSION, packed)) => {
-            let body = compress::decompress(packed).ok_or(StateError::Compression)?;
-            Ok(read_plain(&body)?)
-        }
-        Some((other, _)) => Err(StateError::Version(*other)),
-        None => Err(StateError::Version(0)),
-    }
-}
-
-/// Returns a record's state uncompressed, for tests that inspect it.
-#[doc(hidden)]
-#[must_use]
-pub fn plain_state(state: &[u8]) -> Vec<u8> {
-    let state = strip_envelope(state).unwrap_or(state);
-    let packed = state.strip_prefix(&[STATE_VERSION]);
-    let plain = packed.and_then(compress::decompress);
-    plain.map_or_else(
-        || state.to_vec(),
-        |body| [&[UNCOMPRESSED_VERSION], &*body].concat(),
-    )
 }
 
 impl ActiveCall {
@@ -314,77 +188,9 @@ impl ActiveCall {
         }
     }
 
-    /// Encodes the application's state for [`ActiveCall::encode`].
+    /// Encodes the application's state for the call's record.
     pub(crate) fn app_state(&self) -> Vec<u8> {
         self.app.encode(self.state.as_ref())
-    }
-
-    /// Encodes the call as its record's state.
-    pub(crate) fn encode(&self, app_state: Vec<u8>, now: Instant) -> Bytes {
-        // Rounding down would let a timer fire early after a takeover.
-        let round_up = Duration::from_nanos(999_999);
-        let remaining_ms = |(id, at): &(TimerId, Instant)| (*id, millis(at.since(now) + round_up));
-        let base = StateV1 {
-            sip: self.sip.first().snapshot(now),
-            app: self.app.name().to_owned(),
-            app_state,
-            timers: self.timers.iter().map(remaining_ms).collect(),
-            age_ms: millis(now.since(self.started)),
-        };
-
-        let mut out = Vec::with_capacity(1_024);
-        let app_version = self.app.state_version();
-        let mut peers = self.peers.clone();
-        peers.extend(self.accounting.encode(self.sip.ended().is_some()));
-
-        // Compress only the state of an established call, and the last state of an ended one. Any
-        // other state is soon replaced.
-        let is_up = |leg: &Leg| leg.dialog().stage == DialogState::Confirmed && !leg.is_unacked();
-        let established = self
-            .sip
-            .legs()
-            .all(|(_, leg)| is_up(leg) && !leg.is_refreshing());
-        let is_lasting = established || self.sip.is_forgettable();
-
-        if !is_lasting {
-            out.push(UNCOMPRESSED_VERSION);
-        }
-        let whole = StateV2 {
-            more: self.sip.first().extra_snapshot(now),
-            legs: self.sip.more_legs(now),
-            app_version,
-            tasks: self.tasks.snapshot(),
-            peers,
-            ..StateV2::from(base)
-        };
-        let written = postcard::to_extend(&whole, out)
-            .and_then(|out| self.encode_tail(out))
-            .expect("writing to a Vec cannot fail");
-
-        // No spare capacity: the buffer is kept for the whole call.
-        Bytes::from(if is_lasting {
-            compress::compress(STATE_VERSION, &written)
-        } else {
-            written.into_boxed_slice()
-        })
-    }
-
-    /// Appends the sections that follow [`StateV2`], up to the last one that is not empty.
-    fn encode_tail(&self, out: Vec<u8>) -> postcard::Result<Vec<u8>> {
-        let invites: PendingInvites = self
-            .sip
-            .legs()
-            .filter_map(|(id, leg)| Some((id, leg.dial_snapshot()?)))
-            .collect();
-        match (&self.user, &self.lingering) {
-            (None, None) if invites.is_empty() => Ok(out),
-            (None, None) => postcard::to_extend(&invites, out),
-            (Some(user), None) => postcard::to_extend(&(invites, user), out),
-            (Some(user), Some(lingering)) => postcard::to_extend(&(invites, user, lingering), out),
-            (None, Some(lingering)) => {
-                postcard::to_extend(&(invites, (LegId::FIRST, ""), lingering), out)
-            }
-        }
     }
 
     /// Ends a lingering call and clears its state, because its final record (its tombstone) may be
@@ -409,36 +215,38 @@ impl ActiveCall {
         lingering.is_some_and(|lingering| lingering.ticket.is_some())
     }
 
-    /// Restores a call from a record's state that was written `age` ago.
-    pub(crate) fn decode(
-        state: &[u8],
+    /// Restores a call from a snapshot that was taken `age` ago.
+    pub(crate) fn restore(
+        snapshot: CallSnapshot,
         age: Duration,
         apps: &Apps,
         now: Instant,
-    ) -> Result<Self, StateError> {
-        let StateV2 {
-            base: state,
-            more,
-            legs,
+    ) -> Result<Self, RestoreError> {
+        let CallSnapshot {
+            sip,
+            pending_invites,
+            app,
             app_version,
+            app_state,
+            timers,
+            age_ms,
             tasks,
             mut peers,
-            pending_invites,
             user,
             lingering,
             accounting,
-        } = read_state(state)?;
+        } = snapshot;
 
         peers.truncate(PEERS_PER_CALL_MAX);
-        if !legs.is_sound() {
-            return Err(StateError::Legs);
+        if !sip.other_legs.is_sound() {
+            return Err(RestoreError::Legs);
         }
-        let Some(app) = apps.named(&state.app) else {
-            return Err(StateError::App(state.app));
+        let Some(app) = apps.named(&app) else {
+            return Err(RestoreError::App(app));
         };
 
         let written = now - age;
-        let mut sip = SipCall::restore(state.sip, more, legs, written);
+        let mut sip = sip.restore(written);
         sip.keep_open(
             lingering
                 .as_ref()
@@ -451,8 +259,8 @@ impl ActiveCall {
         }
 
         let span = |ms: u32| Duration::from_millis(u64::from(ms));
-        let app_state = app.decode(app_version, &state.app_state)?;
-        let timers = state.timers.into_iter();
+        let app_state = app.decode(app_version, &app_state)?;
+        let timers = timers.into_iter();
 
         // If an ended call has no accounting, its owner had no CDR to deliver.
         let with_cdr = apps.expected_cdr_sinks().next().is_some() && sip.ended().is_none();
@@ -463,14 +271,24 @@ impl ActiveCall {
 
         Ok(Self {
             accounting,
-            tasks: Tasks::restore(tasks),
+            tasks,
             timers: timers.map(|(id, ms)| (id, written + span(ms))).collect(),
-            started: written - span(state.age_ms),
+            started: written - span(age_ms),
             peers,
             user: user.map(Box::new),
             lingering,
             ..Self::with_state(sip, app_state, Arc::clone(app), now)
         })
+    }
+
+    /// Returns whether the call is established or has ended. Any other state is soon replaced.
+    pub(crate) fn is_lasting(&self) -> bool {
+        let is_established = |leg: &Leg| {
+            leg.dialog().stage == DialogState::Confirmed
+                && !leg.is_unacked()
+                && !leg.is_refreshing()
+        };
+        self.sip.legs().all(|(_, leg)| is_established(leg)) || self.sip.is_forgettable()
     }
 
     /// Returns whether the encoded state captures the whole call, so that it can hibernate.
@@ -554,43 +372,5 @@ pub(crate) fn from_and_to(dialog: &Dialog) -> (&str, &str) {
     match dialog.orientation {
         DialogRole::Uas => (&dialog.remote_uri, &dialog.local_uri),
         DialogRole::Uac => (&dialog.local_uri, &dialog.remote_uri),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use callring_base::extension::Extensions;
-
-    use super::*;
-
-    const STATE: &[u8] = include_bytes!("../../../tests/golden/v2/call-state.bin");
-    const SECTIONS: &[u8] = include_bytes!("../../../tests/golden/46a28dd8/call-sections.bin");
-
-    #[test]
-    fn released_sections_are_read_unless_they_are_damaged() {
-        let read = |suffix: &[u8]| read_state(&[STATE, suffix].concat());
-        let user = (LegId::FIRST, "alice".to_owned());
-        let lingering = Lingering {
-            ticket: Some(300),
-            ended_dialogs: vec![1, 2],
-            ..Lingering::default()
-        };
-        let sections = (PendingInvites::new(), &user, &lingering);
-        assert_eq!(postcard::to_stdvec(&sections).unwrap(), SECTIONS);
-        let after_user = 1 + postcard::to_stdvec(&user).unwrap().len();
-        for cut in 0..SECTIONS.len() {
-            let is_boundary = [0, 1, after_user].contains(&cut);
-            assert_eq!(read(&SECTIONS[..cut]).is_ok(), is_boundary, "{cut} bytes");
-        }
-
-        let mut unknown = Extensions::default();
-        unknown.set(200, "later");
-        let extended = [SECTIONS, &unknown.encode()].concat();
-        for suffix in [SECTIONS, &extended] {
-            let state = read(suffix).unwrap();
-            assert_eq!(state.user.as_ref(), Some(&user));
-            assert_eq!(state.lingering.as_deref(), Some(&lingering));
-        }
-        assert!(read(&extended[..extended.len() - 1]).is_err());
     }
 }

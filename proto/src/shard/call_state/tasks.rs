@@ -6,18 +6,13 @@
 //! which is the queue of outputs that wait for replication, holds it. It stays in the record until
 //! its outcome arrives, so a successor runs it again.
 
-use serde::{Deserialize, Serialize};
-
 use callring_app::Event;
 use callring_base::limits::{TASK_BYTES_MAX, TASKS_PER_CALL_MAX};
 use callring_base::task::{Task, TaskError, TaskId, TaskOutcome};
-use callring_base::time::{Duration, Instant, millis};
+use callring_base::time::{Duration, Instant};
 
 /// How long after a task's timeout the shard waits for the runtime to report that timeout.
 const TIMEOUT_GRACE: Duration = Duration::from_secs(1);
-
-/// In a record, prefixes the name of a task whose payload is built from the state.
-const PAYLOAD_FROM_STATE: char = '\0';
 
 /// A task's progress on this owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,39 +45,6 @@ pub(crate) struct Tasks {
     rejected: Vec<(TaskId, Event)>,
 }
 
-/// The serialised tasks. The owner that restores them runs each again.
-#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct TasksSnapshot {
-    next: u32,
-    open: Vec<TaskSnapshot>,
-}
-
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
-struct TaskSnapshot {
-    number: u32,
-    id: TaskId,
-    name: String,
-    #[serde(with = "serde_bytes")]
-    payload: Vec<u8>,
-    timeout_ms: u32,
-}
-
-impl TaskSnapshot {
-    fn function(&self) -> &str {
-        self.name.trim_start_matches(PAYLOAD_FROM_STATE)
-    }
-}
-
-impl TasksSnapshot {
-    /// Returns each task's number and function name.
-    pub(crate) fn names(&self) -> Vec<(u32, String)> {
-        self.open
-            .iter()
-            .map(|task| (task.number, task.function().to_owned()))
-            .collect()
-    }
-}
-
 impl Tasks {
     pub(crate) fn is_empty(&self) -> bool {
         self.open.is_empty()
@@ -101,40 +63,31 @@ impl Tasks {
             .collect()
     }
 
-    pub(super) fn snapshot(&self) -> TasksSnapshot {
-        let open = self.open.iter().map(|pending| TaskSnapshot {
-            number: pending.number,
-            id: pending.id,
-            name: if pending.task.of_state {
-                format!("{PAYLOAD_FROM_STATE}{}", pending.task.name)
-            } else {
-                pending.task.name.clone()
-            },
-            payload: pending.task.payload.to_vec(),
-            timeout_ms: millis(pending.task.timeout),
-        });
-
-        TasksSnapshot {
-            next: self.next,
-            open: open.collect(),
-        }
+    /// Returns the number of the next task.
+    pub(crate) const fn next_number(&self) -> u32 {
+        self.next
     }
 
-    pub(crate) fn restore(snapshot: TasksSnapshot) -> Self {
-        let open = snapshot.open.into_iter().map(|saved| PendingTask {
-            number: saved.number,
-            id: saved.id,
-            task: Task {
-                name: saved.function().to_owned(),
-                of_state: saved.name.starts_with(PAYLOAD_FROM_STATE),
-                payload: saved.payload.into(),
-                timeout: Duration::from_millis(u64::from(saved.timeout_ms)),
-            },
+    /// Returns each unfinished task with its number and ID.
+    pub(crate) fn unfinished(&self) -> impl Iterator<Item = (u32, TaskId, &Task)> {
+        self.open
+            .iter()
+            .map(|pending| (pending.number, pending.id, &pending.task))
+    }
+
+    /// Restores the tasks of a previous owner. Each will run again.
+    pub(crate) fn restore(
+        next_number: u32,
+        unfinished: impl Iterator<Item = (u32, TaskId, Task)>,
+    ) -> Self {
+        let open = unfinished.map(|(number, id, task)| PendingTask {
+            number,
+            id,
+            task,
             stage: TaskStage::New,
         });
-
         Self {
-            next: snapshot.next,
+            next: next_number,
             open: open.collect(),
             rejected: Vec::new(),
         }

@@ -9,7 +9,7 @@
 use super::table::HibernatedCall;
 use super::{CallsHandler, Drive};
 use crate::shard::call_runner::next_wakeup;
-use crate::shard::call_state::ActiveCall;
+use crate::shard::stored;
 use callring_base::ids::CallId;
 use callring_base::limits::{IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_WINDOW};
 use callring_base::time::{Duration, Instant};
@@ -130,7 +130,7 @@ impl CallsHandler<'_> {
         let cx = &mut *runner.cx;
         let is_local_leg = |(_, leg): (_, &Leg)| cx.transport.is_local_dialog(leg.dialog());
         let is_local = call.sip.legs().all(is_local_leg);
-        let state = call.encode(app_state.bytes, now);
+        let state = stored::encode_call(call, app_state.bytes, now);
         cx.cluster.owned_mut(key).store_state(state, now);
         self.calls.hibernate(key, is_local);
         Hibernation::Inactive
@@ -149,7 +149,7 @@ impl CallsHandler<'_> {
             return false;
         };
 
-        match ActiveCall::decode(&state, age, &self.cx.apps, now) {
+        match stored::decode_call(&state, age, &self.cx.apps, now) {
             Ok(call) => {
                 self.calls.reactivate(key, hibernated, Box::new(call));
                 true

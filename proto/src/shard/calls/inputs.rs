@@ -15,6 +15,7 @@ use crate::shard::call_runner::{CallRunner, InDialogAuth, SenderCheck};
 use crate::shard::call_state::ActiveCall;
 use crate::shard::common::{GatedOutput, Requester, RunId, Trigger};
 use crate::shard::context::ShardContext;
+use crate::shard::stored;
 use crate::shard::trace::reason_step;
 use crate::shard::transport::DnsResult;
 use callring_app::internal_dialog::is_internal;
@@ -400,7 +401,7 @@ impl CallsHandler<'_> {
         let cx = &mut *self.cx;
         let state = cx.cluster.owned(key).state(now);
         let call =
-            state.and_then(|(state, age)| ActiveCall::decode(&state, age, &cx.apps, now).ok());
+            state.and_then(|(state, age)| stored::decode_call(&state, age, &cx.apps, now).ok());
         if let Some(call) = &mut call.filter(|call| call.sip.ended().is_some()) {
             CallRunner { key, call, cx }.set_cdr_pending(pending, now);
         }

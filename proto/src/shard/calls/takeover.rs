@@ -10,8 +10,9 @@ use super::CallsHandler;
 use super::target_refresh::{BATCH, RefreshReason};
 use crate::io::Step;
 use crate::shard::call_runner::PendingLeg;
-use crate::shard::call_state::{ActiveCall, dialog_hash};
+use crate::shard::call_state::dialog_hash;
 use crate::shard::common::Trigger;
+use crate::shard::stored;
 use callring_base::ids::{CallId, MemberId};
 use callring_base::time::{Duration, Instant};
 use callring_cluster::wire::Record;
@@ -50,7 +51,7 @@ impl CallsHandler<'_> {
         now: Instant,
     ) {
         let age = Duration::from_millis(u64::from(record.age_ms));
-        let mut call = match ActiveCall::decode(&record.state, age, &self.cx.apps, now) {
+        let mut call = match stored::decode_call(&record.state, age, &self.cx.apps, now) {
             Ok(call) => call,
             Err(error) => {
                 // The record is kept, so that a member that can decode it may still take over.

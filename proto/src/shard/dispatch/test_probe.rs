@@ -2,7 +2,7 @@
 //! checks.
 
 use super::Shard;
-use crate::shard::call_state::read_state;
+use crate::shard::stored;
 use callring_base::ids::CallId;
 use callring_cluster::{RecordStatus, TableSizes};
 use callring_sip::dialog::{Dialog, DialogState};
@@ -94,11 +94,8 @@ impl Shard {
                 .map(probe);
         }
 
-        let state = read_state(&record.state).ok()?;
-        std::iter::once(state.base.sip.dialog())
-            .chain(state.legs.dialogs())
-            .find(is_wanted)
-            .map(probe)
+        let state = stored::read_snapshot(&record.state).ok()?;
+        state.sip.dialogs().find(is_wanted).map(probe)
     }
 
     /// Like [`Shard::probe`], but without decoding the state.

@@ -8,9 +8,10 @@ use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use crate::io::{CallDetail, CallState, CallSummary};
-use crate::shard::call_state::{StateV2, from_and_to, read_state, uri_of};
+use crate::shard::call_state::{CallSnapshot, from_and_to, uri_of};
 use crate::shard::calls::CallTable;
 use crate::shard::context::ShardContext;
+use crate::shard::stored;
 use callring_app::AnyApp;
 use callring_app::internal_dialog::is_internal;
 use callring_base::ids::{CallId, MemberId, NodeId};
@@ -96,35 +97,32 @@ impl Inspector<'_> {
             return Some(summary);
         }
 
-        let stored = read_state(&record.state).ok()?;
-        let state = &stored.base;
-        let dialogs = std::iter::once(state.sip.dialog()).chain(stored.legs.dialogs());
-        let is_open = stored
+        let snapshot = stored::read_snapshot(&record.state).ok()?;
+        let dialogs = snapshot.sip.dialogs();
+        let is_open = snapshot
             .lingering
             .as_ref()
             .is_some_and(|lingering| !lingering.has_ended);
-        let overview = Overview::of(dialogs, is_open, state.sip.is_unacked())?;
+        let overview = Overview::of(dialogs, is_open, snapshot.sip.first_leg.is_unacked())?;
 
         // The call has aged since its state was written.
         let since = self.cx.cluster.records().state_age_ms(key, now);
-        if stored.lingering.is_some() && !is_open && since > millis(T1_X64) {
+        if snapshot.lingering.is_some() && !is_open && since > millis(T1_X64) {
             return None; // only retained to deduplicate its originate request
         }
 
-        let age_s = u64::from(state.age_ms.saturating_add(since) / 1_000);
-        let mut summary = summarise(overview, &state.app, age_s, &stored.peers);
-        summary.app_version = self.stored_version(&stored);
+        let age_s = u64::from(snapshot.age_ms.saturating_add(since) / 1_000);
+        let mut summary = summarise(overview, &snapshot.app, age_s, &snapshot.peers);
+        summary.app_version = self.stored_version(&snapshot);
         Some(summary)
     }
 
-    fn stored_version(&self, stored: &StateV2) -> Option<String> {
+    fn stored_version(&self, snapshot: &CallSnapshot) -> Option<String> {
         // Only a lingering call, which may outlive its legs, has an application version. The others
         // are not decoded.
-        stored.lingering.as_ref()?;
-        let app = self.cx.apps.named(&stored.base.app)?;
-        let state = app
-            .decode(stored.app_version, &stored.base.app_state)
-            .ok()?;
+        snapshot.lingering.as_ref()?;
+        let app = self.cx.apps.named(&snapshot.app)?;
+        let state = app.decode(snapshot.app_version, &snapshot.app_state).ok()?;
         version(&**app, state.as_ref())
     }
 
@@ -152,20 +150,17 @@ impl Inspector<'_> {
             detail.timers = call.timers.iter().map(remaining_ms).collect();
             detail.tasks = call.tasks.names();
             detail.user = call.user.as_deref().map(|(_, user)| user.clone());
-        } else if let Ok(state) = read_state(&record.state) {
-            detail.legs = std::iter::once(state.base.sip.dialog())
-                .chain(state.legs.dialogs())
-                .map(dialog_line)
-                .collect();
-            if let Some(app) = self.cx.apps.named(&state.base.app)
-                && let Ok(decoded) = app.decode(state.app_version, &state.base.app_state)
+        } else if let Ok(state) = stored::read_snapshot(&record.state) {
+            detail.legs = state.sip.dialogs().map(dialog_line).collect();
+            if let Some(app) = self.cx.apps.named(&state.app)
+                && let Ok(decoded) = app.decode(state.app_version, &state.app_state)
             {
                 detail.app_state = app.describe(decoded.as_ref());
             }
 
             let age = self.cx.cluster.records().state_age_ms(key, now);
             let remaining_ms = |(id, ms): &(_, u32)| (*id, u64::from(ms.saturating_sub(age)));
-            detail.timers = state.base.timers.iter().map(remaining_ms).collect();
+            detail.timers = state.timers.iter().map(remaining_ms).collect();
             detail.tasks = state.tasks.names();
             detail.user = state.user.map(|(_, user)| user);
         }

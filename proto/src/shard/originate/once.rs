@@ -14,10 +14,11 @@ use serde::{Deserialize, Serialize};
 
 use super::create::{check_capacity, check_replica, on_panic};
 use crate::io::ControlRequest;
-use crate::shard::call_state::{ActiveCall, read_state};
+use crate::shard::call_state::ActiveCall;
 use crate::shard::calls::CallTable;
 use crate::shard::common::{GatedCluster, GatedOutput, Requester, Trigger};
 use crate::shard::context::ShardContext;
+use crate::shard::stored;
 use crate::shard::transport::UNSPECIFIED;
 use callring_base::error::OriginateError;
 use callring_base::ids::{CallId, KINDS};
@@ -84,7 +85,7 @@ impl OriginateRequest {
     ) -> Result<(), OriginateError> {
         let state = cluster.owned(key).state(now);
         let ticket = state
-            .and_then(|(state, _)| read_state(&state).ok()?.lingering?.ticket)
+            .and_then(|(state, _)| stored::read_snapshot(&state).ok()?.lingering?.ticket)
             .ok_or(OriginateError::Unsure)?;
         if cluster.owned(key).held() >= HELD_OUTPUTS_PER_CALL_MAX {
             return Err(OriginateError::Unsure);

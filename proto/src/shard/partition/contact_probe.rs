@@ -10,13 +10,12 @@ use callring_app::internal_dialog::is_internal;
 use callring_base::flow::Flow;
 use callring_base::time::Instant;
 use callring_cluster::wire::Record;
-use callring_sip::call::SipCall;
 use callring_sip::method::Method;
 use callring_sip::orphan_2xx::request_in;
 
-use crate::shard::call_state::read_state;
 use crate::shard::context::ShardContext;
 use crate::shard::peers::build_ping;
+use crate::shard::stored;
 
 /// The number of calls among which the probes rotate, because some endpoints may have failed.
 const CALLS_MAX: usize = 64;
@@ -32,11 +31,11 @@ pub(crate) struct ContactProbes {
 
 /// Returns the flows to the next hops of a call's dialogs.
 fn next_hops(cx: &ShardContext, record: &Record, now: Instant) -> Vec<Flow> {
-    let Ok(state) = read_state(&record.state) else {
+    let Ok(state) = stored::read_snapshot(&record.state) else {
         return Vec::new();
     };
 
-    let call = SipCall::restore(state.base.sip, state.more, state.legs, now);
+    let call = state.sip.restore(now);
     let mut hops = Vec::new();
     for (_, leg) in call.legs() {
         let dialog = leg.dialog();

@@ -13,10 +13,10 @@
 use super::discarded::DiscardedRecord;
 use super::fork::Branch;
 use super::repair::DialogRepair;
-use crate::shard::call_state::ActiveCall;
 use crate::shard::calls::CallsHandler;
 use crate::shard::cdr_queue::{CdrQueue, sink_bits};
 use crate::shard::context::NO_REPLY;
+use crate::shard::stored;
 use callring_base::ids::{CallId, Version};
 use callring_base::time::{Duration, Instant, millis};
 use callring_cluster::Reconciled;
@@ -147,7 +147,7 @@ impl Reconciler<'_> {
     ) -> Option<Branch> {
         let apps = &self.handler.cx.apps;
         let age = Duration::from_millis(record.age_ms.into());
-        let call = match ActiveCall::decode(&record.state, age, apps, now) {
+        let call = match stored::decode_call(&record.state, age, apps, now) {
             Ok(call) => call,
             Err(error) => {
                 tracing::warn!(
@@ -242,7 +242,7 @@ impl Reconciler<'_> {
         }
 
         Reconciled {
-            state: kept.call.encode(kept.call.app_state(), now),
+            state: stored::encode_call(&kept.call, kept.call.app_state(), now),
             end: kept.end,
             corrects_cdr,
         }

@@ -9,16 +9,16 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::shard::call_state::{dialog_hash, read_state};
+use crate::shard::call_state::dialog_hash;
 use crate::shard::calls::CallsHandler;
 use crate::shard::context::{NO_REPLY, ShardContext};
 use crate::shard::orphan_dialogs::OrphanDialogs;
+use crate::shard::stored;
 use callring_base::flow::Flow;
 use callring_base::ids::{Ballot, CallId};
 use callring_base::limits::LEGS_PER_CALL_MAX;
 use callring_base::time::Instant;
 use callring_cluster::wire::{self, Record};
-use callring_sip::call::SipCall;
 use callring_sip::dialog::{Dialog, Session};
 use callring_sip::leg::Leg;
 use callring_sip::message::Message;
@@ -39,9 +39,9 @@ pub(crate) struct SupersededLegs {
 impl SupersededLegs {
     /// Returns `None` if there is nothing to report.
     fn of(record: &Record, now: Instant) -> Option<Self> {
-        let state = read_state(&record.state).ok()?;
+        let state = stored::read_snapshot(&record.state).ok()?;
         let ended = state.lingering?.ended_dialogs;
-        let sip = SipCall::restore(state.base.sip, state.more, state.legs, now);
+        let sip = state.sip.restore(now);
         let outgoing = || {
             sip.legs()
                 .map(|(_, leg)| leg)

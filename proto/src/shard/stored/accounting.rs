@@ -1,0 +1,89 @@
+//! The layout of a call's accounting: the last entry of its list of peers, under a leg ID that no
+//! leg has.
+//!
+//! The entry's name is Base64. It has the serialised fields of [`Accounting`], then the lost legs
+//! as an optional section, then extension fields.
+
+use data_encoding::BASE64_NOPAD;
+
+use crate::shard::call_state::Accounting;
+use crate::shard::common::codec;
+use callring_base::extension::{ExtensionError, Extensions, Suffix, Tag};
+use callring_sip::effect::LegId;
+
+const ACCOUNTING_ENTRY: LegId = LegId::NONE;
+const TRANSFERS_TAG: Tag = 1;
+
+/// Returns the entry for the list of peers.
+pub(super) fn to_entry(accounting: &Accounting) -> (LegId, String) {
+    // Extension fields follow the last section, also if that is an empty list.
+    let mut bytes = if accounting.lost_legs.is_empty() && accounting.transfers.is_none() {
+        codec::encode(accounting)
+    } else {
+        codec::encode(&(accounting, &accounting.lost_legs))
+    };
+    if let Some(transfers) = &accounting.transfers {
+        let mut fields = Extensions::default();
+        fields.set(TRANSFERS_TAG, transfers);
+        bytes.extend(fields.encode());
+    }
+    (ACCOUNTING_ENTRY, BASE64_NOPAD.encode(&bytes))
+}
+
+/// Removes the entry from a list of peers, and decodes it.
+pub(super) fn take_from(
+    peers: &mut Vec<(LegId, String)>,
+) -> Result<Option<Accounting>, ExtensionError> {
+    let Some((_, text)) = peers.pop_if(|(leg, _)| *leg == ACCOUNTING_ENTRY) else {
+        return Ok(None);
+    };
+
+    let bytes = BASE64_NOPAD
+        .decode(text.as_bytes())
+        .map_err(|_| postcard::Error::DeserializeBadEncoding)?;
+    let (mut accounting, mut suffix) = Suffix::split::<Accounting>(&bytes)?;
+    accounting.lost_legs = suffix.section()?.unwrap_or_default();
+    accounting.transfers = suffix.finish()?.get(TRANSFERS_TAG)?;
+    Ok(Some(accounting))
+}
+
+#[cfg(test)]
+mod tests {
+    use callring_base::cdr::CdrLeg;
+
+    use super::*;
+
+    #[test]
+    fn golden_accounting_is_read_unless_it_is_damaged() {
+        let golden = include_bytes!("../../../tests/golden/46a28dd8/accounting.bin");
+        let entry = |bytes: &[u8]| (ACCOUNTING_ENTRY, BASE64_NOPAD.encode(bytes));
+        let read = |bytes: &[u8]| take_from(&mut vec![entry(bytes)]);
+        let mut accounting = Accounting::default();
+        accounting.main = Some(LegId::FIRST);
+        accounting.answered_ms = Some(1_500);
+        accounting.cdr = Some(Box::default());
+        let original = codec::encode(&accounting).len();
+        let without_lost_legs = accounting.clone();
+        accounting.lost_legs.push(CdrLeg {
+            call_id: "lost".into(),
+            ..CdrLeg::default()
+        });
+
+        assert_eq!(to_entry(&accounting), entry(golden));
+        assert_eq!(to_entry(&without_lost_legs), entry(&golden[..original]));
+        assert_eq!(read(golden), Ok(Some(accounting)));
+        assert_eq!(read(&golden[..original]), Ok(Some(without_lost_legs)));
+        for cut in (0..golden.len()).filter(|cut| *cut != original) {
+            assert!(read(&golden[..cut]).is_err(), "{cut} bytes");
+        }
+        assert!(take_from(&mut vec![(ACCOUNTING_ENTRY, "not base64".into())]).is_err());
+    }
+
+    #[test]
+    fn transfers_are_read_without_lost_legs() {
+        let mut accounting = Accounting::default();
+        accounting.transfers = Some(Box::default());
+        let mut peers = vec![to_entry(&accounting)];
+        assert_eq!(take_from(&mut peers), Ok(Some(accounting)));
+    }
+}

@@ -1,0 +1,64 @@
+//! The layout of a call's unfinished tasks.
+
+use serde::{Deserialize, Serialize};
+
+use crate::shard::call_state::Tasks;
+use callring_base::task::{Task, TaskId};
+use callring_base::time::{Duration, millis};
+
+/// Prefixes the name of a task whose payload is built from the application's state.
+const PAYLOAD_FROM_STATE: char = '\0';
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct StoredTasks {
+    next_number: u32,
+    unfinished: Vec<StoredTask>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct StoredTask {
+    number: u32,
+    id: TaskId,
+    name: String,
+    #[serde(with = "serde_bytes")]
+    payload: Vec<u8>,
+    timeout_ms: u32,
+}
+
+impl From<&Tasks> for StoredTasks {
+    fn from(tasks: &Tasks) -> Self {
+        let unfinished = tasks.unfinished().map(|(number, id, task)| StoredTask {
+            number,
+            id,
+            name: if task.of_state {
+                format!("{PAYLOAD_FROM_STATE}{}", task.name)
+            } else {
+                task.name.clone()
+            },
+            payload: task.payload.to_vec(),
+            timeout_ms: millis(task.timeout),
+        });
+        Self {
+            next_number: tasks.next_number(),
+            unfinished: unfinished.collect(),
+        }
+    }
+}
+
+impl From<StoredTasks> for Tasks {
+    fn from(tasks: StoredTasks) -> Self {
+        let unfinished = tasks.unfinished.into_iter().map(|stored| {
+            let task = Task {
+                name: stored
+                    .name
+                    .trim_start_matches(PAYLOAD_FROM_STATE)
+                    .to_owned(),
+                of_state: stored.name.starts_with(PAYLOAD_FROM_STATE),
+                payload: stored.payload.into(),
+                timeout: Duration::from_millis(u64::from(stored.timeout_ms)),
+            };
+            (stored.number, stored.id, task)
+        });
+        Self::restore(tasks.next_number, unfinished)
+    }
+}
