@@ -25,7 +25,7 @@ use callring_sip::method::Method;
 /// The circumstances in which this member has become the owner of a call.
 #[derive(Clone, Copy)]
 pub(crate) struct Takeover {
-    /// See [`ActiveCall::cseq_floor`].
+    /// See [`crate::shard::call_state::ActiveCall::cseq_floor`].
     pub(crate) cseq_floor: u32,
     /// When the first message for the call arrived, if one has caused the takeover.
     pub(crate) requested_at: Option<Instant>,
