@@ -22,9 +22,6 @@
 //!
 //! [`Connection`]: callring_base::flow::Connection
 //! [`Connection::is_ours`]: callring_base::flow::Connection::is_ours
-//!
-//! A *member* is a node of the cluster, and a *peer* is a configured trunk or PBX. A *link* is the
-//! connection between two members, and a *frame* is a message on it.
 
 mod control;
 mod duties;

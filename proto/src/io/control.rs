@@ -4,9 +4,6 @@
 //! The runtime passes a [`ControlRequest`] to a shard as [`Input::Control`](super::Input::Control),
 //! and later receives a [`ControlResponse`] under the same ID, unless it has requested none.
 //! Statistics and listings cover only that shard.
-//!
-//! A call's *record* is its replicated state, and a *tombstone* is the record of an ended call. An
-//! *orphan* is a call whose owner has failed.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -1,9 +1,8 @@
 //! Delivers the CDRs of ended calls to the sinks, and retries until each sink confirms them
 //! (PROTOCOL.md rule 33).
 //!
-//! A *sink* is a destination for CDRs: a file or a URL. Each has one delivery task at a time, which
-//! carries a batch. While a CDR is in the queue, the ended call's replicated record (its
-//! *tombstone*) is kept, so a successor delivers it if this member fails.
+//! Each [`CdrSink`] has one delivery task at a time, which carries a batch. While a CDR is in the
+//! queue, the ended call's tombstone is kept, so a successor delivers it if this member fails.
 //!
 //! Reconciling a call after a partition may correct its CDR, which then has a higher *revision*. A
 //! CDR is *parked* while an earlier revision is being delivered, or while this member is cut off.

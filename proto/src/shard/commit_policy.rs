@@ -1,8 +1,8 @@
 //! The commit policy table: which outputs wait for replication (SIP.md S5.1).
 //!
-//! The *gate* is the queue that holds an output until replicas have the state behind it, so that a
-//! successor never contradicts what an endpoint has received. Holding costs a round trip, so
-//! outputs that are harmless to lose do not wait.
+//! The gate holds an output until replicas have the state behind it, so that a successor never
+//! contradicts what an endpoint has received. Holding costs a round trip, so outputs that are
+//! harmless to lose do not wait.
 
 use callring_sip::effect::Class;
 

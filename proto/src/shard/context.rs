@@ -4,10 +4,6 @@
 //! Each service owns its state. One that needs others is used through a handler that borrows them:
 //! see [`ShardContext::flows`], [`ShardContext::sender`], [`ShardContext::admission`] and
 //! [`ShardContext::authenticator`].
-//!
-//! A *signal* is a message to a call from outside SIP. A *named record* is replicated like a call,
-//! but holds other state, such as a user's bindings. A *position* is a point on the hash ring, and
-//! selects the shard that is responsible for a key.
 
 use std::sync::Arc;
 

@@ -2,8 +2,8 @@
 //! replicated record, whose owner would get the response instead. A response to a virtual IP
 //! arrives at the member that has the address, which need not be the sender (SIP.md S6).
 //!
-//! The response travels in a `Submit` frame, which otherwise carries requests between members. An
-//! *owner hint* is a short hash of a node's ID, which the sender has put in its Via.
+//! The response travels in a `Submit` frame, which otherwise carries requests between members. The
+//! sender has put its [`owner_hint`] in its Via.
 
 use bytes::Bytes;
 

@@ -1,15 +1,14 @@
 //! Per-source admission control and load shedding (docs/security.md).
 //!
-//! Every message is charged to its source address in *work units*, which estimate the cost of
-//! serving it. Under overload, [`shedding`] sets a threshold on the work per source and *tick* (50
-//! ms). A source above it first loses its new calls, which get 503. Next its other out-of-dialog
-//! requests are dropped unparsed, and last its in-dialog messages. A source that keeps flooding
-//! despite rejections is banned in the whole cluster.
+//! Every message is charged to its source address in work units ([`heavy_hitters`]). Under
+//! overload, [`shedding`] sets a threshold on the work per source and tick. A source above it first
+//! loses its new calls, which get 503. Next its other out-of-dialog requests are dropped unparsed,
+//! and last its in-dialog messages. A source that keeps flooding despite rejections is banned in
+//! the whole cluster.
 //!
 //! The checks run in this order: [`AdmissionControl::admit_unparsed`] before any message is parsed,
 //! then [`AdmissionControl::check_load`] and [`AdmissionControl::check_capacity`] for a new call.
-//! The checks for a new call return a *counter label*, which names the cause of a rejection: see
-//! [`reasons`].
+//! The checks for a new call return a label from [`reasons`].
 
 mod bans;
 mod failed_logins;

@@ -3,8 +3,8 @@
 //! A rejection is normally *charged* to its source, which is banned if it keeps causing rejections.
 //! A 503 for a limit of this node is not the source's fault, and is not charged.
 //!
-//! A *label* is a short static string that names the cause in the metrics. [`super::reasons`] maps
-//! it to a reason code and an explanation. No method here sends a response.
+//! [`super::reasons`] maps its label to a reason code and an explanation. No method here sends a
+//! response.
 
 use std::net::SocketAddr;
 

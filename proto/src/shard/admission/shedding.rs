@@ -1,5 +1,5 @@
-//! The load-shedding threshold: the work that one source may request per *tick* (50 ms) while the
-//! shard is overloaded. Work is counted in units that estimate the cost of serving a message.
+//! The load-shedding threshold: the work that one source may request per tick while the shard is
+//! overloaded. [`super::heavy_hitters`] counts that work.
 //!
 //! A source below the threshold is served in full. A source at n times the threshold has one
 //! request in n squared served, so sending more gains less.

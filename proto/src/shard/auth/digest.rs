@@ -2,9 +2,9 @@
 //! to another member's challenge. Authorisation is left to the callers.
 //!
 //! A nonce needs no shared state: it is authenticated under the cluster key, and covers the
-//! Call-ID, the source address and the *nonce epoch*, a cluster-wide counter that rises every 15 s.
-//! The password hash comes from the user table or, for a user who is not listed there, from the
-//! HTTP directory. A caller must therefore run [`Authenticator::look_up_user_or_reject`] before
+//! Call-ID, the source address and the [nonce epoch](crate::io::Input::NonceEpoch). The password
+//! hash comes from the user table or, for a user who is not listed there, from the HTTP directory.
+//! A caller must therefore run [`Authenticator::look_up_user_or_reject`] before
 //! [`Authenticator::authenticate`]. That step also rejects a login that has failed too often.
 
 use super::connection_auth::asserted_identity;

@@ -1,8 +1,8 @@
 //! The users, realms and nonce epoch against which requests are authenticated.
 //!
-//! The *nonce epoch* is a counter that the members raise together every 15 s, and a nonce is valid
-//! for two epochs (FLOWS.md F8.4). The realms are the domains of the user table. Challenges and
-//! credentials for those realms are removed from every message that is passed on.
+//! A nonce is valid for two [nonce epochs](crate::io::Input::NonceEpoch) (FLOWS.md F8.4). The
+//! realms are the domains of the user table. Challenges and credentials for those realms are
+//! removed from every message that is passed on.
 
 use std::sync::Arc;
 

@@ -1,9 +1,8 @@
 //! Reports the end of a call: its counters, its log entry and its CDR.
 //!
-//! When the call ends, the *sinks* that must receive its CDR (a file or a URL) are written to its
-//! record. The CDR then waits at the *gate*, like any other output, until that record is
-//! replicated. Each later owner submits it again until the record shows that all sinks have
-//! confirmed it (PROTOCOL.md rule 33).
+//! When the call ends, the sinks that must receive its CDR are written to its record. The CDR then
+//! waits at the gate, like any other output, until that record is replicated. Each later owner
+//! submits it again until the record shows that all sinks have confirmed it (PROTOCOL.md rule 33).
 
 use super::CallRunner;
 use crate::io::{CallEnd, Output};

@@ -4,9 +4,8 @@
 //! [`CallRunner::run`] follows every input. It executes the effects of the SIP layer, which deliver
 //! events to the application, whose commands cause further effects. When none are left, it sends
 //! the requests that have become due, and repeats. It then writes the record, and returns the
-//! messages and tasks that must pass through the *gate*, which holds an output until the state
-//! behind it is replicated (SIP.md S5). [`CallRunner::emit`] sends a message that the gate has
-//! released.
+//! messages and tasks that must pass through the gate (SIP.md S5). [`CallRunner::emit`] sends a
+//! message that the gate has released.
 
 mod after_takeover;
 mod app_events;
@@ -172,7 +171,7 @@ impl CallRunner<'_> {
         }
     }
 
-    /// Adds the leg of an *internal dialog*, which joins another call of the cluster to this one
+    /// Adds the leg of an internal dialog, which joins another call of the cluster to this one
     /// (SIP.md S7.2). Returns false if the call cannot take it.
     pub(crate) fn add_internal_leg(&mut self, invite: &Message, flow: &Flow, now: Instant) -> bool {
         let sip = &mut self.call.sip;

@@ -6,9 +6,6 @@
 //! an address that we may use. It sends a request or response over a new connection. Or it
 //! registers again, which the owner of its bindings reports to this call (F4.2). Until one of these
 //! happens, the leg's own requests wait.
-//!
-//! `Flow::is_ours` is true for a connection that we have opened, and false for one that we have
-//! accepted. A flow's `ingress` is the node that has its socket or connection.
 
 use super::in_dialog_auth::{has_same_tls_identity, is_same_source};
 use crate::shard::context::ShardContext;

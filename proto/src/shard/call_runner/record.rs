@@ -4,9 +4,6 @@
 //! A call that is merely ringing may have no record: the `when` setting decides whether it gets one
 //! at its INVITE or at its answer (SIP.md S4). It gets one earlier if a successor would need it, as
 //! for outgoing legs, tasks or a CDR. From then on, every change is written.
-//!
-//! An INVITE's *reservation* decides which call continues if several members have started one for
-//! that INVITE (SIP.md S3.1).
 
 use super::CallRunner;
 use crate::shard::call_state::ActiveCall;

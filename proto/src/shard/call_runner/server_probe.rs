@@ -1,9 +1,8 @@
 //! Sends the in-dialog probes of the server monitor, and reports the redials that follow.
 //!
-//! A probe is an OPTIONS request that shows whether a server still has a leg's dialog (SIP.md S11).
-//! It is sent like a request of the application, but under a reserved *mark*, which is the number
-//! that identifies a request's response. The response is intercepted by that mark. The result is
-//! left in the call for the monitor to collect.
+//! A probe (SIP.md S11) is sent like a request of the application, but under a reserved *mark*,
+//! which is the number that identifies a request's response. The response is intercepted by that
+//! mark. The result is left in the call for the monitor to collect.
 
 use super::CallRunner;
 use super::requests::DEFER_TIMEOUT;

@@ -38,7 +38,7 @@ pub(crate) struct ActiveCall {
     pub(crate) tasks: Tasks,
     pub(crate) started: Instant,
     pub(crate) accounting: Accounting,
-    /// Set if the call *lingers*: its application may keep it after all its legs have ended.
+    /// Set if the call may outlive its legs.
     pub(crate) lingering: Option<Box<Lingering>>,
     /// Local CSeq numbers start above this, because a previous owner may have used the numbers up
     /// to it (PROTOCOL.md rule 23).
@@ -69,8 +69,7 @@ pub(crate) struct ActiveCall {
     /// Whether this member has sent the caller anything, after which the caller stops
     /// retransmitting.
     pub(crate) has_responded: bool,
-    /// When each leg's latest OPTIONS was sent, unless another waits for replication. Such a
-    /// *probe* shows whether a server still has the dialog.
+    /// When each leg's latest probe was sent, unless another waits for replication.
     pub(crate) probes_sent_at: Vec<(LegId, Instant)>,
     /// When the latest request other than OPTIONS was sent.
     pub(crate) request_sent_at: Option<Instant>,
@@ -107,8 +106,8 @@ pub(crate) enum ProbeResult {
     Lost,
 }
 
-/// An application request that waits for the answer to an outstanding offer, or for its CSeq
-/// *lease*: a block of CSeq numbers that must be replicated before it is used.
+/// An application request that waits for the answer to an outstanding offer, or for its CSeq lease
+/// to be replicated.
 pub(crate) struct DeferredRequest {
     pub(crate) leg: LegId,
     /// The number by which the application recognises the response.

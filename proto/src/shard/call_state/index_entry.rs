@@ -17,7 +17,7 @@ pub(crate) struct SourceHash(pub(crate) u32);
 pub(crate) struct IndexEntry {
     /// The INVITE's transaction key, while the transaction exists.
     pub(crate) invite: Option<TransactionKey>,
-    /// The transaction's outcome, as last reported to the *arbiters*. Those are the members that
+    /// The transaction's outcome, as last reported to the arbiters. Those are the members that
     /// remember the transaction, so that a retransmitted INVITE starts no second call.
     pub(crate) reported_outcome: Option<InviteOutcome>,
     /// The source whose count of calls in setup includes the call. `None` once the call is

@@ -1,7 +1,7 @@
 //! The outputs that a call holds until its INVITE reservation is granted (SIP.md S3.1).
 //!
 //! Retransmissions of one INVITE may reach several members, and each starts a call at once. The
-//! *reservation* decides which of those calls exists. Until then, nothing with our To tag may be
+//! reservation decides which of those calls exists. Until then, nothing with our To tag may be
 //! sent. If the reservation is denied, the requests that were received are forwarded to the call
 //! that won.
 

@@ -1,10 +1,9 @@
 //! The durable tasks of a call. A task may run more than once, but its outcome is accepted only
 //! once (PROTOCOL.md rule 24).
 //!
-//! A task is work that the runtime does for the application, such as an HTTP request. It is written
-//! to the record first, and starts only once that record is replicated. Until then the *gate*,
-//! which is the queue of outputs that wait for replication, holds it. It stays in the record until
-//! its outcome arrives, so a successor runs it again.
+//! A [`Task`] is written to the record first, and starts only once that record is replicated. Until
+//! then the gate holds it. It stays in the record until its outcome arrives, so a successor runs it
+//! again.
 
 use callring_app::Event;
 use callring_base::limits::{TASK_BYTES_MAX, TASKS_PER_CALL_MAX};

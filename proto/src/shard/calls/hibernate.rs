@@ -3,8 +3,7 @@
 //! A hibernated call exists only as the serialised state in its record. It is resumed by the
 //! decoder that a takeover uses, so every long call exercises that path.
 //!
-//! Ended calls leave the table here too. A *tombstone* is the record of an ended call. The *gate*
-//! holds outputs until the state behind them is replicated (output commit).
+//! Ended calls leave the table here too.
 
 use super::table::HibernatedCall;
 use super::{CallsHandler, Drive};

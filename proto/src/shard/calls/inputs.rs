@@ -2,9 +2,8 @@
 //! hibernated.
 //!
 //! A request passes several checks before it reaches the SIP layer: its sender must be the leg's
-//! UA, and there must be room for its response at the *gate*, where outputs wait for replication. A
-//! *signal* is a message to the call from outside SIP: from the API, another call or the registrar.
-//! After any input, the call must be *driven* (see [`CallsHandler::drive`]).
+//! UA, and there must be room for its response at the gate. After any input, the call must be
+//! driven (see [`CallsHandler::drive`]).
 
 use bytes::Bytes;
 
@@ -137,7 +136,7 @@ impl CallsHandler<'_> {
         let is_initial_invite = *request.method() == Method::Invite && request.to_tag().is_none();
         if is_initial_invite {
             match kind {
-                // Another call of the cluster joins this one, through an *internal dialog*.
+                // Another call of the cluster joins this one, through an internal dialog.
                 RequestKind::New if is_internal(flow) => {
                     return CallRunner { key, call, cx }.add_internal_leg(&request, flow, now);
                 }

@@ -1,14 +1,9 @@
 //! The calls that this shard runs. After an input, a call runs to completion and passes its outputs
-//! to the *gate*, which holds them until the state behind them is replicated (output commit). The
-//! indexes and counters are then updated to match the call.
+//! to the gate. The indexes and counters are then updated to match the call.
 //!
 //! To *drive* a call is to take all these steps. A call is in one of three forms: *active*
 //! (decoded), *hibernated* (idle, and present only as the encoded state in its record), or *ended*
 //! (only its key is kept).
-//!
-//! Retransmissions of an INVITE may start a call on several members. Each posts a *reservation* to
-//! a few members, the *arbiters*, which grant only one and remember it for the rest of the
-//! transaction (SIP.md S3.1).
 
 mod counts;
 mod ended;

@@ -1,9 +1,7 @@
 //! Executes the server monitor's actions, and repeats the BYEs that a server has missed while it
 //! was unreachable (SIP.md S11).
 //!
-//! A *server* is one address of a configured peer, such as a PBX. A *probe* is an in-dialog
-//! OPTIONS, which shows whether the server still has a leg. To *give up* a leg is to hang it up as
-//! lost, after which the application may redial it to another server.
+//! [`super::server_monitor`] decides which legs to probe and which to give up.
 //!
 //! A leg is given up only if the silence is the server's fault. This member may be the one that is
 //! cut off, or its virtual IP may not have moved yet, so `give_up_leg` rules those cases out first.

@@ -1,10 +1,9 @@
 //! The call table of a shard, with its indexes and counters: INVITE transactions, ring positions,
 //! sources, setups and deadlines.
 //!
-//! A call is either *active* (decoded) or *hibernated* (idle, and encoded in its record). A
-//! hibernated call keeps only its index data here, and still counts towards every limit. Scans of
+//! A hibernated call keeps only its index data here, and still counts towards every limit. Scans of
 //! the table proceed by *segment*, which is one of `RING_SEGMENTS` equal parts of the hash ring, so
-//! that they can be done in batches. A call's *position* is its point on that ring.
+//! that they can be done in batches.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};

@@ -4,9 +4,6 @@
 //! The table in `commit_policy` decides which outputs wait, and the cluster layer releases them.
 //! The gate uses only cluster state, so it also works for a call that is hibernated (idle, and kept
 //! only in encoded form).
-//!
-//! A *signal* is a message to a call from outside SIP. A *named record* is replicated like a call,
-//! but holds other state, such as a user's bindings.
 
 use bytes::Bytes;
 

@@ -1,13 +1,12 @@
 //! Generates call keys, Call-IDs, tags and branches.
 //!
 //! Any member may receive a message for any call, and must find that call without a shared table.
-//! Every tag and Via branch that we generate therefore contains a *locator*: the call key and a
-//! hint at the owner. The locator is *sealed*, which means encrypted and authenticated under the
-//! cluster key, so endpoints can neither read nor forge it (SIP.md S2.2).
+//! Every tag and Via branch that we generate therefore contains a [`Locator`]. It is encrypted and
+//! authenticated under the cluster key, so endpoints can neither read nor forge it (SIP.md S2.2).
 //!
 //! A call key ([`CallId`], which is not the SIP Call-ID) consists of a position on the hash ring
 //! and a nonce. Calls have random nonces from [`KINDS`] upwards. A lower nonce denotes the kind of
-//! a *named record*, such as a user's bindings, whose key any member can compute from its name. The
+//! a named record, such as a user's bindings, whose key any member can compute from its name. The
 //! nonce 0 denotes no record at all.
 
 use std::sync::Arc;

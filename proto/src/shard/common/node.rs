@@ -1,8 +1,5 @@
 //! A shard's knowledge of its own node: its identity, its shards, the membership view and the links
 //! to other members.
-//!
-//! A *position* is a point on the consistent hash ring. It selects a shard within each node, and an
-//! order of the members. A flow's `ingress` is the node that has its socket or connection.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

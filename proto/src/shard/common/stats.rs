@@ -71,8 +71,7 @@ pub(crate) struct ShardStats {
     pub(crate) registers: LabelledCounter,
     /// Digest challenges and authentication results.
     pub(crate) auth: LabelledCounter,
-    /// Attempts at *duties*, by kind and outcome. Those are the pings, trunk registrations and
-    /// periodic tasks that one member runs for the whole cluster.
+    /// Attempts at duties, by kind and outcome.
     pub(crate) duties: LabelledCounter,
     /// Frames from other members that could not be decoded.
     pub(crate) frames_bad: u64,

@@ -9,9 +9,8 @@
 //! owner, and [`closing`] decides when we close a connection ourselves. None of this state is
 //! replicated, because the connections fail with this member.
 //!
-//! `Flow::is_ours` is true for a connection that we have opened, and false for one that we have
-//! accepted. A connection is *proven* once it has carried a call or a registration, and is then the
-//! last to be closed when the node lacks capacity.
+//! A connection is *proven* once it has carried a call or a registration, and is then the last to
+//! be closed when the node lacks capacity.
 
 mod closing;
 mod drain;

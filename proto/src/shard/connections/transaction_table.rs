@@ -1,9 +1,9 @@
 //! Bridges reliable connections and the lossy path to a call's owner (FLOWS.md F1.2).
 //!
 //! Any hop inside the cluster may lose a message, but a UA on a connection does not retransmit.
-//! This table therefore keeps the UA's message and *redelivers* it, as if it had arrived again,
-//! until the owner responds. The owner retransmits as over UDP. Its retransmissions are not written
-//! to the connection; they trigger the redelivery of the UA's reply.
+//! This table therefore keeps the UA's message and redelivers it, as if it had arrived again, until
+//! the owner responds. The owner retransmits as over UDP. Its retransmissions are not written to
+//! the connection; they trigger the redelivery of the UA's reply.
 //!
 //! ```text
 //!   UA ──> buffered ── redelivered, T1 to T2 ──> call ──────> written once ──> UA

@@ -2,14 +2,11 @@
 //!
 //! The cluster layer treats calls as opaque records. Its effects report that this shard has gained
 //! or lost a record, release or drop held outputs, and deliver the messages that were routed to a
-//! record. The key shows whether that is a call or a *named record*, such as a user's bindings
+//! record. The key shows whether that is a call or a named record, such as a user's bindings
 //! (NAMES.md), and thus which component handles the effect.
 //!
 //! Much of this file concerns partitions. A call that no reachable member has may still run on the
 //! other side, so a 481 or a BYE is sent only once that is ruled out.
-//!
-//! A *signal* is a message to a record from outside SIP. Of two owners of a call, the one with the
-//! higher *ballot* (ownership epoch and owner) keeps it.
 
 use bytes::Bytes;
 
@@ -135,7 +132,7 @@ impl Shard {
             Effect::MemberFailed => self.refreshes.rescan(now),
             // No member knows the transaction of this request.
             Effect::Unroutable { message } => self.on_unknown_transaction(message),
-            // Another member has forwarded (*submitted*) a request or response to this one.
+            // Another member has submitted a request or response to this one.
             Effect::Submitted(Submit { hops, flow, bytes }) => {
                 let hops = hops.saturating_add(1);
                 let route = self.ingress().on_submitted(flow, bytes, hops, now);
@@ -567,8 +564,8 @@ impl Shard {
         cluster.owned(key).awaits_report(now) && !is_reported
     }
 
-    /// Returns the *hint* in our tag or branch of the message. It is the low 16 bits of the ID of
-    /// the node that wrote that tag or branch.
+    /// Returns the hint in our tag or branch of the message. It is the low 16 bits of the ID of the
+    /// node that wrote that tag or branch.
     fn owner_hint(&self, message: &Message) -> Option<u16> {
         Some(self.cx.ids.locator_of(message)?.hint)
     }

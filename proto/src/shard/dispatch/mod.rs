@@ -3,9 +3,6 @@
 //!
 //! Components return their results here instead of calling each other in a cycle, so the handling
 //! of every input terminates.
-//!
-//! A call's *record* is its replicated state, and a *tombstone* is the record of an ended call. A
-//! *store* keeps records on disk or in Redis, so that they survive a restart.
 
 mod cluster_effects;
 mod control;

@@ -1,8 +1,7 @@
 //! Selects the merge rules for each kind of named record, on behalf of the cluster layer (NAMES.md
 //! N3).
 //!
-//! A *named record* is a replicated record whose key any member can compute from a name, such as a
-//! user's bindings. Two members may change one during a partition, so its states are merged.
+//! Two members may change a named record during a partition, so its states are merged.
 
 use bytes::Bytes;
 

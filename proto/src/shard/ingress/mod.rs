@@ -1,16 +1,13 @@
 //! SIP ingress: determines which call or component an incoming message belongs to.
 //!
-//! Our To tags and Via branches contain a *locator*, which is the encrypted key of their call
-//! (SIP.md S2.2). Only the locator decides where a message goes, and never a host name (S1.4): to a
-//! call on this shard, to another shard, or through the cluster layer to the call's owner. A
-//! message with a tag that is not ours is rejected at constant cost. A request without a To tag is
-//! handled in [`out_of_dialog`].
+//! Our To tags and Via branches contain a [`Locator`] (SIP.md S2.2). Only the locator decides where
+//! a message goes, and never a host name (S1.4): to a call on this shard, to another shard, or
+//! through the cluster layer to the call's owner. A message with a tag that is not ours is rejected
+//! at constant cost. A request without a To tag is handled in [`out_of_dialog`].
 //!
 //! Ingress runs no call. It returns the messages for local calls to the dispatcher.
 //!
-//! A call key includes a *position* on the hash ring, which selects the shard. A *position key* has
-//! only a position, and marks a request that belongs to no call, such as a ping. A locator also has
-//! a *hint*, which names the member that wrote it.
+//! A request that belongs to no call, such as a ping, has a key with only a ring position.
 
 mod cut_off;
 mod out_of_dialog;

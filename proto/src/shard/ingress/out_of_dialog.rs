@@ -2,13 +2,12 @@
 //! on some member, is submitted to the member that should serve it, or gets a stateless response.
 //!
 //! Without a To tag, a request does not name its call. It is therefore handled by the shard that
-//! the hash ring *position* of its Call-ID selects. That shard looks for its transaction in the
-//! call table, then among the *reservations* (the INVITE transactions that other members have
-//! announced), and for a CANCEL or ACK at the other members.
+//! the hash ring position of its Call-ID selects. That shard looks for its transaction in the call
+//! table, then among the reservations of other members, and for a CANCEL or ACK at the other
+//! members.
 //!
-//! A new call starts here unless this node is draining, does not fit the route, or is an *edge*,
-//! which only receives SIP for the other members. The request is then *submitted*: forwarded to a
-//! member that starts the call itself.
+//! A new call starts here unless this node is draining, does not fit the route, or is an edge. The
+//! request is then *submitted*: forwarded to a member that starts the call itself.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 

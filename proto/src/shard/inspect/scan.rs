@@ -1,8 +1,7 @@
 //! Incremental scans over all calls or registered users, for statistics and listings.
 //!
-//! A scan visits the hash ring one *segment* at a time, which is one of `RING_SEGMENTS` equal
-//! parts. It pauses after each batch, so a shard with a million calls keeps serving SIP. Totals are
-//! cached in proportion to their cost.
+//! A scan visits the hash ring one segment at a time. It pauses after each batch, so a shard with a
+//! million calls keeps serving SIP. Totals are cached in proportion to their cost.
 
 use std::collections::VecDeque;
 

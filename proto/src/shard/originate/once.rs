@@ -1,6 +1,6 @@
 //! Idempotent origination: requests with the same id create one call, however often and wherever
-//! they are made (PROTOCOL.md rule 30). A request travels as a *signal* (a message to a call from
-//! outside SIP) to the call key that its id determines.
+//! they are made (PROTOCOL.md rule 30). A request travels as a signal to the call key that its id
+//! determines.
 //!
 //! If no member has that key, the member that routes the request becomes its owner, with a record
 //! that holds only the request. The call is created from that record. A later request finds the

@@ -2,9 +2,9 @@
 //! rule 36).
 //!
 //! That member cannot distinguish the failure of the others from the loss of its own network. It
-//! acts on its own initiative only with *contact*, which is evidence that endpoints can still reach
-//! it. The probe is an out-of-dialog OPTIONS request to the next hop of a call, so it changes no
-//! dialog. Any response counts as contact.
+//! acts on its own initiative only with contact (PROTOCOL.md rule 36). The probe is an
+//! out-of-dialog OPTIONS request to the next hop of a call, so it changes no dialog. Any response
+//! counts as contact.
 
 use callring_app::internal_dialog::is_internal;
 use callring_base::flow::Flow;

@@ -1,10 +1,9 @@
 //! Sends each record that this member has given up to the call's next owner, until that owner
 //! confirms that it has been reconciled (PROTOCOL.md rule 22).
 //!
-//! After a partition, two members may have run the same call, and the one with the lower *ballot*
-//! (the pair of ownership epoch and owner) gives its record up. That record may still hold what the
-//! endpoints have seen, such as an answer or a hang-up, so it must not be lost. It travels as a
-//! *signal*, which is a message to the call from outside SIP, and is repeated every second.
+//! After a partition, two members may have run the same call, and the one with the lower [`Ballot`]
+//! gives its record up. That record may still hold what the endpoints have seen, such as an answer
+//! or a hang-up, so it must not be lost. It travels as a signal, which is repeated every second.
 
 use std::collections::{BTreeMap, VecDeque};
 

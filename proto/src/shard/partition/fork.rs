@@ -157,8 +157,8 @@ impl Branch {
 
         match self.end {
             Ending::ByEndpoint => Progress::HungUp,
-            // A *lingering* call is one that its application may keep after its legs have ended
-            // (rule 28). It ends when the application lets it, some time after the hang-up.
+            // An application may keep a lingering call after its legs have ended (rule 28). It ends
+            // when the application lets it, some time after the hang-up.
             Ending::ByTime if is_hung_up && self.has_sent_cdr => Progress::HungUp,
             Ending::ByTime if is_unanswered => Progress::Rejected,
             Ending::ByTime => Progress::TimedOut,

@@ -1,14 +1,12 @@
 //! Reconciles a call that this member owns with a record that another member has given up
 //! (PROTOCOL.md rule 22).
 //!
-//! A *ballot* is a pair of ownership epoch and owner, and the higher of the two ballots has decided
-//! who owns the call. What the endpoints have seen decides its state. The owner then claims the
-//! call again under a new ballot, and restores it as in a takeover, so its CSeq numbers continue
-//! above those of both states.
+//! The higher of the two ballots has decided who owns the call. What the endpoints have seen
+//! decides its state. The owner then claims the call again under a new ballot, and restores it as
+//! in a takeover, so its CSeq numbers continue above those of both states.
 //!
 //! Each record is decoded as a [`Branch`]: `ours` is the owner's and `theirs` is the sender's. One
-//! is `kept`, and takes what it needs from the `lost` one, such as accounting and CDR delivery. A
-//! branch has *served* the call if it has handled an endpoint's input that the other lacks.
+//! is `kept`, and takes what it needs from the `lost` one, such as accounting and CDR delivery.
 
 use super::discarded::DiscardedRecord;
 use super::fork::Branch;

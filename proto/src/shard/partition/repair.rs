@@ -1,14 +1,12 @@
 //! Repairs the dialogs of a call whose two states have been reconciled (PROTOCOL.md rule 22).
 //!
-//! The repair travels to the call as a *signal* (a message from outside SIP). If the owner claims
-//! the call again with a reconciled state, the repair therefore runs only after that claim.
+//! The repair travels to the call as a signal. If the owner claims the call again with a reconciled
+//! state, the repair therefore runs only after that claim.
 //!
 //! The call continues from the `kept` state, but endpoints have also exchanged messages with the
 //! `lost` one. Legs that only the lost state has dialled are cancelled or hung up, hang-ups that
 //! only it has received are applied, and its unanswered re-INVITEs are rejected. If the endpoints
-//! may have different SDP, each gets a new offer. A state, or *branch*, has *served* the call if it
-//! has handled an endpoint's input that the other lacks. It has *overtaken* a request of the other
-//! if it has used the same or a higher CSeq.
+//! may have different SDP, each gets a new offer. [`super::fork`] compares the two states.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

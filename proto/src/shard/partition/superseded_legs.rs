@@ -1,8 +1,8 @@
 //! Reconciles the legs of a lingering call after a superseded record is discarded (PROTOCOL.md rule
 //! 29).
 //!
-//! A *lingering* call may outlive its legs, so the end of one leg does not end it. If it has had
-//! two owners, each may have dialled legs or received hang-ups that the other does not know of. The
+//! A lingering call may outlive its legs, so the end of one leg does not end it. If it has had two
+//! owners, each may have dialled legs or received hang-ups that the other does not know of. The
 //! member that discards its record therefore reports the legs to the winning owner, which ends
 //! those that it does not have and those that were hung up. The application's state is not merged.
 

@@ -1,6 +1,6 @@
 //! Monitors peers with OPTIONS pings (RFC 3261 11).
 //!
-//! One shard pings a peer for the whole cluster. The hash of the peer's name is a *position* on the
+//! One shard pings a peer for the whole cluster. The hash of the peer's name is a position on the
 //! hash ring, and the first member at that position is responsible. If its member fails or drains,
 //! the next one continues from the last reported health.
 //!

@@ -1,9 +1,8 @@
 //! Outbound registration with peers that require it (NAMES.md N21 to N24).
 //!
-//! One shard registers for the whole cluster. The hash of the peer's name is a *position* on the
-//! hash ring, and the first member at that position is responsible. If its member fails or drains,
-//! the next one registers and removes the old Contacts, which it learns from the registrar's
-//! responses.
+//! One shard registers for the whole cluster. The hash of the peer's name is a position on the hash
+//! ring, and the first member at that position is responsible. If its member fails or drains, the
+//! next one registers and removes the old Contacts, which it learns from the registrar's responses.
 
 use super::request::{PeerRequest, RESPONSE_TIMEOUT, peer_flow};
 use crate::io::{ControlRequest, DutyKind, DutyState, DutySummary};

@@ -1,10 +1,9 @@
 //! Periodic tasks (NAMES.md N21, N22). Each has a replicated record, whose key is derived from the
-//! task's name. The member that owns the record runs the task, and its *epoch* rises with each
-//! change of owner.
+//! task's name. The member that owns the record runs the task.
 //!
-//! A run is written to the record and then waits in a queue, the *gate*, until that record is
-//! replicated and its owner has the majority. After a takeover, the new owner repeats a run whose
-//! end is not recorded, and keeps the schedule.
+//! A run is written to the record and then waits at the gate until that record is replicated and
+//! its owner has the majority. After a takeover, the new owner repeats a run whose end is not
+//! recorded, and keeps the schedule.
 
 mod progress;
 

@@ -8,9 +8,7 @@
 //! forwards the request. [`response`] forwards what comes back. A REGISTER and the requests of a
 //! subscription need more, which [`register`] and [`subscription`] add.
 //!
-//! A sender is *unverified* if callring cannot authenticate it, and leaves that to the server.
-//!
-//! A PBX may have several servers. Unless the route spreads its calls, the *active* one gets them
+//! A PBX may have several servers. Unless the route spreads its calls, the active one gets them
 //! all.
 
 mod deactivated;

@@ -1,10 +1,9 @@
 //! Proxies an endpoint's REGISTER to a server of its PBX, and hides a spare's refusal
 //! (NAMES.md N25).
 //!
-//! A PBX may have several servers. The *active* one gets the calls, and the others are *spares*, at
-//! which the endpoint should be registered too. The endpoint's Contact is replaced by a *token* at
-//! our own address, so the servers reach the endpoint through the cluster. After a server's 2xx,
-//! the binding is stored in the user's record, whose owner sends the endpoint its 200.
+//! The endpoint's Contact is replaced by a *token* at our own address, so the servers reach the
+//! endpoint through the cluster. After a server's 2xx, the binding is stored in the user's record,
+//! whose owner sends the endpoint its 200.
 //!
 //! A spare's refusal must not reach an endpoint that the active server has accepted, because the
 //! endpoint might stop registering. [`super::turns`] decides which server gets each REGISTER.
@@ -227,8 +226,8 @@ fn read_refresh(
 
 impl Proxy<'_> {
     /// Returns the server that gets this REGISTER, or `None` if the request needs no server any
-    /// longer. That is the active server, unless a spare has its *turn*, in which one refresh goes
-    /// to it. A retry with credentials goes to the server that has sent the challenge.
+    /// longer. That is the active server, unless a spare has its turn, in which one refresh goes to
+    /// it. A retry with credentials goes to the server that has sent the challenge.
     pub(super) fn select_server(
         &mut self,
         request: &Message,

@@ -229,7 +229,7 @@ impl Proxy<'_> {
         let is_challenge_only = matches!(status, 401 | 407) && !is_login_rejected;
 
         // Set if the request is a REGISTER, whose refusal may be hidden from the endpoint if it
-        // comes from a *spare* (a server of the PBX other than the one that gets the calls).
+        // comes from a spare.
         let attempt = exchange.attempt(&flow);
         // A challenge to a retry counts as a refusal, because the endpoint may treat a second
         // challenge as a wrong password.

@@ -69,7 +69,7 @@ impl ForwardedMessage {
         proxied::is_token(Callee { user: "", instance })
     }
 
-    /// Returns whether this is the NOTIFY of a *spare*: a server of the PBX that comes after the
+    /// Returns whether this is the NOTIFY of a spare: a server of the PBX that comes after the
     /// active one. The endpoint gets its notifications from the active server, so a spare's NOTIFY
     /// is not forwarded (NAMES.md N27).
     fn is_notify_of_spare(
@@ -199,7 +199,7 @@ impl Fork {
         self.message.bytes.len() + OVERHEAD_BYTES
     }
 
-    /// Returns whether this is a *qualify*: the OPTIONS request by which a server checks a Contact
+    /// Returns whether this is a qualify: the OPTIONS request by which a server checks a Contact
     /// that we have registered there.
     fn is_qualify(&self) -> bool {
         *self.request.method() == Method::Options && self.message.is_for_token()

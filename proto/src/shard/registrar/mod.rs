@@ -1,15 +1,14 @@
-//! The registrar's location service. Each user's bindings are one *named record*: a replicated
-//! record whose key any member can compute from the user's name (NAMES.md). One member at a time,
-//! its *owner*, changes it.
+//! The registrar's location service. Each user's bindings are one named record (NAMES.md), which
+//! only its owner changes.
 //!
 //! Every REGISTER reads, updates and writes that record, so any member can own it. All other state
 //! here is lost with this member. The next owner rebuilds it from the record or from repeated
 //! requests.
 //!
-//! The response to a REGISTER is held in a queue, the *gate*, until the record is replicated. Other
-//! shards reach the owner through the messages (*signals*) in [`requests`].
+//! The response to a REGISTER is held at the gate until the record is replicated. Other shards
+//! reach the owner through the signals in [`requests`].
 //!
-//! A REGISTER that is *proxied* goes to a PBX's server first.
+//! A REGISTER that is proxied goes to a PBX's server first.
 
 mod ingress;
 mod liveness;

@@ -1,5 +1,4 @@
-//! Requests to the owner of a user's bindings. They travel as *signals*: messages that the cluster
-//! routes to the owner of a record key.
+//! Requests to the owner of a user's bindings. They travel as signals.
 //!
 //! Any member may receive a REGISTER or need a user's bindings, but only the owner of the record
 //! reads and changes them. A signal with the prefix `RelayPayload::CREATE` creates the record if

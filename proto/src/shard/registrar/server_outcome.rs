@@ -2,8 +2,8 @@
 //!
 //! On a route with several servers, each REGISTER reaches only one of them. The record's
 //! `at_servers` table notes for each endpoint until when it is registered at each server, and which
-//! have refused it. The *active* server gets the calls, and the others are *spares*.
-//! [`super::spares`] derives from that table whether a server is ready for the calls.
+//! have refused it. [`super::spares`] derives from that table whether a server is ready for the
+//! calls.
 
 use serde::{Deserialize, Serialize};
 

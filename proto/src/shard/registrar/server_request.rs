@@ -41,7 +41,7 @@ impl<'a> ServerRequest<'a> {
         Some((endpoint, index))
     }
 
-    /// Returns whether the request comes from a *spare*: a server after the active one, on a route
+    /// Returns whether the request comes from a spare: a server after the active one, on a route
     /// that sends all calls to one server.
     pub(super) fn is_from_spare(&self, peers: &PeerTable, mut bindings: Bindings) -> bool {
         let Some((endpoint, index)) = self.find_entry(peers, &mut bindings) else {

@@ -1,6 +1,5 @@
-//! Tracks the endpoints that are not registered at every server of their PBX (NAMES.md N27). One
-//! server gets the calls, and the others are *spares*. All state here is derived from the users'
-//! records.
+//! Tracks the endpoints that are not registered at every server of their PBX (NAMES.md N27). All
+//! state here is derived from the users' records.
 //!
 //! A *gap* is an endpoint that one server lacks or refuses. While a preferred server waits for an
 //! endpoint that a later server has, the later one *substitutes* for it and keeps the calls. A
@@ -86,8 +85,8 @@ pub(crate) struct Spares {
     reviews: Deadlines<CallId>,
     /// The users that have gaps.
     gaps: BTreeMap<CallId, Gaps>,
-    /// The servers that *qualify* their endpoints: they ping them with OPTIONS, and send no calls
-    /// to those that have missed a ping.
+    /// The servers that qualify their endpoints: they ping them with OPTIONS, and send no calls to
+    /// those that have missed a ping.
     qualifying: BTreeSet<SocketAddr>,
     /// When the peer table's outages and substitutions must next be updated.
     next_peer_update: Option<Instant>,

@@ -1,11 +1,10 @@
 //! Executes operations on shared records (NAMES.md N23).
 //!
-//! A *shared record* is a small replicated value that calls read and write by its name. One member
-//! at a time owns it. Each operation is a durable task of a call, which the shard runs itself
+//! Each operation on a [`SharedRecord`] is a durable task of a call, which the shard runs itself
 //! instead of the runtime. The call's shard resends the request until it gets a response.
 //!
-//! The record's owner applies the request once. Its response waits in a queue, the *gate*, until
-//! the record is replicated.
+//! The record's owner applies the request once. Its response waits at the gate until the record is
+//! replicated.
 
 mod value;
 

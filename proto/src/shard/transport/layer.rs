@@ -4,9 +4,6 @@
 //! A flow names its listener by an index. That index is taken modulo the number of listeners,
 //! because the runtime uses the quotient to distinguish a listener's local addresses. An address is
 //! *shared* if it outlives the node, as a virtual IP does.
-//!
-//! An *edge* is a node that receives SIP for the members and owns no calls. `Flow::is_ours` is true
-//! for a connection that we have opened, and false for one that we have accepted.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;

@@ -6,12 +6,10 @@
 //! The address that a UA was given can fail with its node while the call continues elsewhere
 //! (SIP.md S1.2). Advertised addresses are compared as text and never resolved.
 //!
-//! A flow's `ingress` is the node that has its socket or connection, and `Flow::is_ours` means that
-//! we have opened the connection. Many methods take an existing flow, `like`, and return a usable
-//! one that is as close to it as possible.
+//! Many methods take an existing flow, `like`, and return a usable one that is as close to it as
+//! possible.
 //!
-//! An *edge* is a node that receives SIP for the members and owns no calls. Messages to a UA that
-//! uses an edge leave through it.
+//! Messages to a UA that uses an edge leave through it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -4,9 +4,6 @@
 //! It also clears half-open connections. A UA whose connection was on a failed host gets no
 //! notification and would wait for minutes. The member that now has the address resets that
 //! connection (FLOWS.md F4.1). Connections that a UA has abandoned are closed too (F3.2).
-//!
-//! A flow's `ingress` is the node that has its socket or connection. `Flow::is_ours` is true for a
-//! connection that we have opened, and false for one that we have accepted.
 
 use bytes::Bytes;
 
