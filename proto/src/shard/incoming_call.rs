@@ -301,8 +301,8 @@ fn exceeded_call_limit(
         return Some("alone");
     }
 
-    // Established calls have priority: their requests wait there, while new calls are rejected. A
-    // heavy source is rejected earlier, when the gate is three quarters full.
+    // Established calls have priority: their requests wait at the gate, while new calls are
+    // rejected. A heavy source is rejected earlier, when the gate is three quarters full.
     let InitialInvite { flow, invite, .. } = initial;
     let held = cluster.held_total();
     let is_gate_crowded = held >= HELD_OUTPUTS_MAX / 4 * 3;

@@ -84,11 +84,11 @@ impl PendingRequests {
     pub(crate) fn on_signal_answer(&mut self, cx: &mut ShardContext, answer: SignalAnswer) {
         let op = self.0.get(&answer.request_id).map(|request| request.op);
         if let Some(PendingOp::OriginateOnce(key)) = op {
-            let begun = originate::outcome(answer.refusal).map(|is_new| (key, is_new));
+            let originated = originate::outcome(answer.refusal).map(|is_new| (key, is_new));
             return self.respond(
                 cx,
                 answer.request_id,
-                ControlResponse::OriginatedOnce(begun),
+                ControlResponse::OriginatedOnce(originated),
             );
         }
 

@@ -2,8 +2,8 @@
 //!
 //! The directory is queried for every request with credentials, so a password change applies at
 //! once. The request waits here, and is redelivered when the response arrives. Nothing is
-//! replicated, because UAs retransmit. Entries expire by [nonce
-//! epoch](crate::io::Input::NonceEpoch).
+//! replicated, because UAs retransmit. Entries expire by
+//! [nonce epoch](crate::io::Input::NonceEpoch).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

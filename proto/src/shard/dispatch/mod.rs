@@ -52,7 +52,7 @@ use callring_base::task::TaskRun;
 use callring_base::time::{Duration, Instant};
 use callring_cluster::Sabotage;
 use callring_cluster::recovery::{AssessedRecord, RecoveryCounts};
-use callring_cluster::wire::{self, Record};
+use callring_cluster::wire::Record;
 use callring_sip::digest::Login;
 use callring_sip::locator::Sealer;
 use callring_sip::message::Message;
@@ -314,23 +314,6 @@ impl Shard {
         self.cx.cluster.store().end_durable_write(now);
     }
 
-    /// Returns frames that prevent takeovers of this shard's calls, and the interval at which to
-    /// repeat them. Only a caller that stops the shard during a write needs them.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn keep_alives(&self) -> (Vec<Output>, Duration) {
-        let frames = self
-            .cx
-            .cluster
-            .connectivity()
-            .keep_alives()
-            .map(|(to, address, frame)| Output::Frame {
-                to,
-                bytes: wire::encode(address, &frame),
-            });
-        (frames.collect(), self.cx.policy.silence / 4)
-    }
-
     /// Loads a record from the store. It waits up to `timeout` for the nodes that it lists.
     pub fn load_record(&mut self, record: AssessedRecord, timeout: Duration, now: Instant) {
         self.cx.cluster.store().load(record, timeout, now);
@@ -340,12 +323,6 @@ impl Shard {
     #[must_use]
     pub fn recovery_counts(&self) -> RecoveryCounts {
         self.cx.cluster.records().recovery_counts()
-    }
-
-    /// Restores a record without querying the members. Its age must include the downtime. Prefer
-    /// [`Shard::load_record`].
-    pub fn restore(&mut self, record: Record, now: Instant) {
-        self.cx.cluster.store().restore(record, now);
     }
 
     // ---- handlers ----
@@ -459,12 +436,12 @@ impl Shard {
                 self.cx.cluster.on_link_down(member, session, now);
             }
             Input::PortClosed(member) => self.cx.cluster.on_connection_refused(member, now),
-            Input::Peers(news) => {
-                self.cx.peers.on_news(&news);
+            Input::Peers(reports) => {
+                self.cx.peers.on_news(&reports);
                 self.on_peers_changed(now);
             }
             Input::Users(users) => self.cx.set_users(users),
-            Input::NonceEpoch(era) => self.cx.auth.set_nonce_epoch(era),
+            Input::NonceEpoch(epoch) => self.cx.auth.set_nonce_epoch(epoch),
             Input::Overloaded(overloaded) => {
                 self.cx.admission_state.set_overloaded(overloaded, now);
             }
