@@ -46,10 +46,10 @@ pub const SILENCE: &str = "tone:silence:60";
 /// The prefix of a prompt that is synthesised speech. The rest of the prompt is the text.
 pub const SAY_PREFIX: &str = "say:";
 /// The maximum length of that text, in bytes of UTF-8.
-pub const SAY_TEXT_MAX: usize = 1_000;
+pub(crate) const SAY_TEXT_MAX: usize = 1_000;
 /// The prefix of a prompt that is a sequence of DTMF digits. It becomes [`MediaStep::SendDigit`]
 /// steps, and never reaches [`MediaStep::Play`].
-pub const DTMF_PREFIX: &str = "dtmf:";
+pub(crate) const DTMF_PREFIX: &str = "dtmf:";
 
 /// Identifies a line: one leg's media connection to the engine. It is never reused within a call.
 pub type LineId = u16;

@@ -30,7 +30,7 @@ pub const ROOM_FULL: &str = "the room is full";
 #[doc(hidden)]
 pub const ID_RANDOM_BITS: u32 = 20;
 /// The maximum number of participants in one room.
-pub const PARTICIPANTS_MAX: u16 = 250;
+pub(crate) const PARTICIPANTS_MAX: u16 = 250;
 
 /// Returns a member's rank as a candidate host of a room (rendezvous hashing). The member with the
 /// lowest rank is preferred. `name` has the names of the application and the room.

@@ -446,7 +446,8 @@ pub(super) fn on_exit(legs: &mut Legs<'_>, uploads: &mut Outbox, outcome: &TaskO
     let ids: Vec<u64> = match postcard::from_bytes(result) {
         Ok(ids) => ids,
         Err(error) => {
-            return tracing::error!(key = ?legs.call.id(), %error, "invalid result of a conference exit");
+            tracing::error!(key = ?legs.call.id(), %error, "invalid result of a conference exit");
+            return;
         }
     };
     let Some(id) = ids.iter().min() else {

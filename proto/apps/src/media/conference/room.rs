@@ -213,7 +213,7 @@ impl Room {
 
     /// Returns the token of the participant that this one coaches, if that is present.
     #[must_use]
-    pub fn coached_by(&self, seat: &Seat) -> Option<u64> {
+    pub(crate) fn coached_by(&self, seat: &Seat) -> Option<u64> {
         let (call, leg) = seat.participant.coaches.as_ref()?;
         let is_target = |other: &Seat| other.call == *call && other.participant.leg == *leg;
         self.find(|other| other.is_counted() && is_target(other))
@@ -286,7 +286,7 @@ impl Room {
 
     /// Returns the audience of a seat's prompts and tones.
     #[must_use]
-    pub fn prompt_audience(&self, token: u64) -> RoomAudience {
+    pub(crate) fn prompt_audience(&self, token: u64) -> RoomAudience {
         self.admitted(token).map_or(RoomAudience::Nobody, |seat| {
             self.audience_with(token, seat, Some(RoomChannel::Leg(token)))
         })
