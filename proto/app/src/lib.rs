@@ -10,7 +10,6 @@ mod erased;
 mod event;
 #[doc(hidden)]
 pub mod internal_dialog;
-mod legacy;
 #[doc(hidden)]
 pub mod pbx_rules;
 mod peer_table;
@@ -46,13 +45,3 @@ pub use callring_sip::leg::{Dial, HangupOptions, Leg, Reliability, Reply};
 pub use callring_sip::message::Message;
 pub use callring_sip::method::Method;
 pub use callring_sip::registrar::{Binding, Callee, RegistrationLimits as RegistrarRules};
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{
-    AppSelection as Choice, Binding as Phone, CallContext as Scene, EndCause as Cause,
-    HangupOptions as Farewell, InDialogRequest as Draft, OriginateError as BeginError,
-    OutOfDialogRoute as Passage, PeerLimitExceeded as Full, PeerTable as Books,
-    PeerTarget as Called, PlacementHint as Placing, SharedRecord as Shared,
-    SignalRejection as Refusal,
-};

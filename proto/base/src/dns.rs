@@ -226,7 +226,3 @@ pub enum Reply {
     /// Every server timed out or returned an error.
     Failed,
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{RecordData as Data, RecordType as Kind};

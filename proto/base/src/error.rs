@@ -104,7 +104,3 @@ impl SignalError {
             .unwrap_or(Self::Other(text))
     }
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{OriginateError as BeginError, SignalRejection as Refusal};

@@ -295,10 +295,6 @@ impl Flow {
     }
 }
 
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::TlsIdentity as Proven;
-
 #[cfg(test)]
 mod tests {
     use super::*;

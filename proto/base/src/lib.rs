@@ -10,7 +10,6 @@ pub mod escape;
 pub mod extension;
 pub mod flow;
 pub mod ids;
-mod legacy;
 pub mod limits;
 pub mod map;
 pub mod minority;

@@ -323,12 +323,6 @@ impl<K: Key, V, P: Storage<V>> Map<K, V, P> {
     }
 }
 
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{
-    Inline as Beside, RING_SEGMENTS as STRETCHES, Storage as Place, hash_untrusted as guarded,
-};
-
 #[cfg(test)]
 mod tests {
     use super::*;

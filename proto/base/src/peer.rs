@@ -149,7 +149,3 @@ impl PeerName {
         self.host().eq_ignore_ascii_case(host)
     }
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{PeerReport as PeerNews, PeerReportMap as PeersNews, merge_reports as gather};

@@ -197,10 +197,6 @@ pub enum BanStatus {
     Operator,
 }
 
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{BanStatus as BanWord, Quotas as Shares, SourcePinning as Pin};
-
 #[cfg(test)]
 mod tests {
     use super::*;

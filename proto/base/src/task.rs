@@ -232,7 +232,3 @@ pub enum TaskError {
     #[error("the node is running too many tasks")]
     Busy,
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::PeriodicRun as Tick;

@@ -745,7 +745,3 @@ impl OtherLegsSnapshot {
         self.others.is_empty()
     }
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{OtherLegsSnapshot as MoreLegs, ResponseDisposition as Reception};

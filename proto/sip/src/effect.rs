@@ -218,7 +218,3 @@ pub enum Effect {
     /// Deliver this event to the application.
     Event(Box<Event>),
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{ClientRequestId as OwnRequestId, EndCause as Cause};

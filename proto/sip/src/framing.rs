@@ -235,10 +235,6 @@ impl StreamFramer {
     }
 }
 
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::StreamFramer as Assembler;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -225,10 +225,6 @@ fn probable_mistake(entry: &str) -> Option<&'static str> {
     }
 }
 
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{Ha1 as Secret, UserHashes as Known};
-
 #[cfg(test)]
 mod tests {
     use super::*;

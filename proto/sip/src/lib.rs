@@ -30,7 +30,6 @@ pub mod framing;
 pub mod header;
 pub mod htdigest;
 pub mod leg;
-mod legacy;
 mod lines;
 pub mod locator;
 pub mod message;
@@ -66,10 +65,3 @@ pub use parse::Malformed;
 pub use scan::SyntaxError;
 pub use uri::{Host, Scheme, Uri, UriBuf};
 pub use write::{BuildError, RequestBuilder, ResponseBuilder};
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{
-    BuildError as Refused, framing as stream, orphan_2xx as orphan, register_client as registrant,
-    screening as reception, stateless_proxy as passing,
-};

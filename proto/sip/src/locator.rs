@@ -452,10 +452,6 @@ fn from_text<const N: usize>(text: &str) -> Option<[u8; N]> {
     (decoded_len == N).then_some(bytes)
 }
 
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::SALT_BYTES as DRAWN_BYTES;
-
 #[cfg(test)]
 mod tests {
     use super::*;

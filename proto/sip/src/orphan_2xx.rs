@@ -187,7 +187,3 @@ pub fn ack_and_bye(response: &Message, flow: &Flow, branches: [&str; 2]) -> Opti
         next_hop: if behind_nat { None } else { hop.address() },
     })
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{AckAndBye as Farewell, ack_and_bye as farewell, bye_with_credentials as bye_again};

@@ -546,12 +546,6 @@ impl RegisterClient {
     }
 }
 
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{
-    RegisterAction as Next, RegisterClient as Registrant, RegistrationState as Standing,
-};
-
 #[cfg(test)]
 mod tests {
     use super::RegisterAction::{Again, Elsewhere, Rest};

@@ -204,7 +204,3 @@ fn media_type(value: &str) -> String {
     let bare = value.split(';').next().unwrap_or_default();
     bare.trim().to_ascii_lowercase()
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::ScreenResult as Verdict;

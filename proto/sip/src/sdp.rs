@@ -413,7 +413,3 @@ impl Reply {
         }
     }
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::NegotiatedStream as Stream;

@@ -155,10 +155,3 @@ pub fn is_trust_domain_header(name: &str) -> bool {
     ];
     NAMES.iter().any(|known| known.eq_ignore_ascii_case(name))
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{
-    Forwarding as Onward, forward_request as onward, forward_response as back,
-    is_trust_domain_header as is_vouched_for, upstream_via as sender,
-};

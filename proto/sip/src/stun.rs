@@ -74,10 +74,6 @@ fn masked(address: &[u8], transaction: &[u8; 12]) -> Vec<u8> {
         .collect()
 }
 
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::binding_response as answer;
-
 #[cfg(test)]
 mod tests {
     use super::*;

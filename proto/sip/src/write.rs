@@ -200,7 +200,3 @@ impl Sink for Vec<u8> {
 
 #[cfg(test)]
 mod tests;
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::BuildError as Refused;

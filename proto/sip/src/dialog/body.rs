@@ -266,13 +266,6 @@ impl Part {
     }
 }
 
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{
-    combine_with_sdp as with_others, find_sdp as description_in, map_sdp as with_description,
-    strip_sdp as without_description,
-};
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -28,8 +28,6 @@ use super::write::RequestBuilder;
 use callring_base::flow::Flow;
 use callring_base::peer::is_sips;
 
-#[allow(deprecated)]
-pub use crate::legacy::is_sdp;
 use body::find_sdp;
 pub use origin::{version, with_next_version};
 pub(crate) use target::{NAT_ROUTE, request_flow};
@@ -539,10 +537,3 @@ fn contact_parts<'a>(transport: &'a str, advertise: &'a str, secure: bool) -> [&
     };
     ["<", scheme, ":", advertise, ";transport=", transport, ">"]
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{
-    CSeqOrder as Order, DialogRole as Orientation, DialogState as Stage, dialog_target as leads_to,
-    next_hop_uri as hop_of, udp_destination as datagrams_to, with_next_version as following,
-};

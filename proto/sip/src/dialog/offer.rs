@@ -223,10 +223,6 @@ impl Negotiation {
     }
 }
 
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{OfferAdmission as Admission, PendingOffer as Open};
-
 #[cfg(test)]
 mod tests {
     use super::*;

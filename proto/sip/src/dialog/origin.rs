@@ -100,10 +100,6 @@ pub fn with_next_version(last: &[u8], sdp: &[u8]) -> Bytes {
     Bytes::from(parts.concat())
 }
 
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{same_except_origin as says_the_same, with_next_version as following};
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -15,10 +15,3 @@ pub use client::{BadLogin, ChallengeOutcome, DigestClient, Login};
 pub use hash::{Hash, SignedRequest};
 pub use params::{nonce_of, realm_of, username_of};
 pub use server::{AuthResult, ClaimedIdentity, DigestServer, Source};
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{
-    AuthResult as Shown, ChallengeOutcome as Heard, ClaimedIdentity as Claim,
-    DigestClient as Proof, DigestServer as Guard, SignedRequest as Signed,
-};

@@ -102,7 +102,6 @@ const AT_ONCE: Instant = Instant::START;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingInviteSnapshot {
     unsent: Option<PendingRequest>,
-    #[serde(rename = "itinerary")]
     targets: Option<TargetSet>,
 }
 

@@ -660,10 +660,3 @@ impl Leg {
         })
     }
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{
-    HangupOptions as Farewell, LegSnapshot as LegImage, LegSnapshotExt as LegMore,
-    PendingInviteSnapshot as Course, PendingRequest as Again, branch_hash as chance_of,
-};

@@ -82,7 +82,6 @@ pub(super) struct Notifier<T = Instant> {
     /// A NOTIFY is to be sent.
     owed: bool,
     /// Set if the next NOTIFY is the last.
-    #[serde(rename = "over")]
     termination: Option<Termination>,
 }
 

@@ -120,9 +120,7 @@ pub(super) struct ReliableSnapshot {
 /// A [`ReliableState`] in a record. The format is frozen.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 enum ProgressSnapshot {
-    #[serde(rename = "Queued")]
     Waiting,
-    #[serde(rename = "Out")]
     Sent(UnackedProvisionalSnapshot),
     Late,
 }

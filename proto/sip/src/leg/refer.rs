@@ -41,7 +41,6 @@ pub(super) struct Subscription<T = Instant> {
     /// The REFER's CSeq.
     id: u32,
     /// True if we are the notifier, and false if we are the subscriber.
-    #[serde(rename = "ours")]
     we_notify: bool,
     /// The expiry time; `None` until the REFER's 2xx is released.
     ends: Option<T>,

@@ -49,7 +49,6 @@ pub struct Egress {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingRequest {
     /// A fixed CSeq, for a leg's first request or a failover. `None` allocates a new one.
-    #[serde(rename = "number")]
     fixed_cseq: Option<u32>,
     method: Method,
     headers: Vec<(String, String)>,

@@ -88,7 +88,6 @@ pub struct Binding {
     pub agent: String,
     /// The [`flow_hash`] of each earlier flow of this user agent. The flows of registrations that
     /// this one replaced are listed too, in their [`superseded`] form.
-    #[serde(rename = "before")]
     previous_flows: Vec<u64>,
     /// Whether the contact is reachable, as far as this member knows.
     pub is_there: bool,

@@ -37,7 +37,6 @@ pub(super) struct Contact {
     /// `q` in thousandths.
     pub(super) weight: u16,
     /// The milliseconds left of the expiry that was granted to the user agent.
-    #[serde(rename = "left_ms")]
     pub(super) remaining_ms: u32,
     /// The contact's flow, if it differs from that of the latest REGISTER.
     pub(super) flow: Option<Box<Flow>>,
@@ -62,7 +61,6 @@ pub(super) struct Registered {
     pub(super) agent: String,
     /// Hashes of the registration's previous flows, oldest first. The flows of registrations that
     /// it replaced are stored in their [`superseded`](super::bindings::superseded) form.
-    #[serde(rename = "before")]
     pub(super) previous_flows: Vec<u64>,
 }
 
@@ -72,13 +70,10 @@ pub(super) struct Entry {
     /// A hash of the Call-ID and `reg-id`, plus the number of restarts with that Call-ID.
     pub(super) id: u64,
     /// CSeq of the latest REGISTER.
-    #[serde(rename = "order")]
     pub(super) cseq: u32,
     /// The milliseconds for which replicas retain the entry, longer than any granted expiry.
-    #[serde(rename = "kept_ms")]
     pub(super) retention_ms: u32,
     /// The registration, or `None` for a tombstone.
-    #[serde(rename = "bound")]
     pub(super) registration: Option<Registered>,
     /// Removed contacts, which a merge must not restore. They are serialised in [`CSeqTrailer`].
     #[serde(skip)]

@@ -33,11 +33,3 @@ pub use gruu::Callee;
 pub use push::PushParams;
 pub use request::{RegisterRejection, aor_among, aor_in, aor_of, flow_to_bind, screen};
 pub use update::{BindingChange, RegisterPolicy, RegisterResponse, RegistrationLimits};
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{
-    Binding as Phone, BindingChange as Change, Bindings as Book, PushParams as Push,
-    RegisterPolicy as Terms, RegisterRejection as Refusal, RegisterResponse as Answer,
-    RegistrationLimits as Rules,
-};

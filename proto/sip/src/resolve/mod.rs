@@ -284,11 +284,3 @@ impl Resolver {
         }
     }
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{
-    PortSource as PortBy, RecordData as Data, RecordType as Kind, ResolutionId as SearchId,
-    ResolveError as NoTarget, ResolvedTarget as Found, SupportedTransports as Speaks,
-    TargetSet as Itinerary, TransportSource as TransportBy,
-};

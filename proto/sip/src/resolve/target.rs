@@ -34,7 +34,6 @@ impl fmt::Display for Target {
 pub struct TargetSet {
     targets: Vec<Target>,
     /// The index of the current target.
-    #[serde(rename = "place")]
     current: u8,
 }
 

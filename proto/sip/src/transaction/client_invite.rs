@@ -283,10 +283,6 @@ impl<T> ClientInvite<T> {
     }
 }
 
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::ClientInviteSnapshot as Image;
-
 #[cfg(test)]
 mod tests {
     use super::super::check::*;

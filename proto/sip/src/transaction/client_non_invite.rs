@@ -228,10 +228,6 @@ impl<T> ClientNonInvite<T> {
     }
 }
 
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{ClientNonInvite as ClientOther, ClientNonInviteSnapshot as Image};
-
 #[cfg(test)]
 mod tests {
     use super::super::check::*;

@@ -64,10 +64,3 @@ pub enum Failure {
     /// The transport reported a send failure.
     Transport,
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{
-    client_non_invite as client_other, retransmit_1xx as reliable, retransmit_2xx as success,
-    server_non_invite as server_other,
-};

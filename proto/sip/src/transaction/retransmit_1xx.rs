@@ -60,10 +60,6 @@ impl UnackedProvisional {
     }
 }
 
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::UnackedProvisionalSnapshot as Image;
-
 #[cfg(test)]
 mod tests {
     use super::super::check::*;

@@ -71,10 +71,6 @@ impl<T> UnackedSuccess<T> {
     }
 }
 
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::UnackedSuccessSnapshot as Image;
-
 #[cfg(test)]
 mod tests {
     use super::super::check::*;

@@ -52,7 +52,6 @@ pub struct ServerInvite<T = Instant> {
     /// Whether the transport is reliable, which disables Timer G and makes Timer I zero.
     reliable: bool,
     /// Whether a failure has already been reported to the TU.
-    #[serde(rename = "told")]
     failure_reported: bool,
     state: State<T>,
 }
@@ -355,10 +354,6 @@ impl<T> ServerInvite<T> {
         }
     }
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::ServerInviteSnapshot as Image;
 
 #[cfg(test)]
 mod tests {

@@ -42,7 +42,6 @@ pub struct ServerNonInvite<T = Instant> {
     /// Whether the transport is reliable, which makes Timer J zero.
     reliable: bool,
     /// Whether a failure has already been reported to the TU.
-    #[serde(rename = "told")]
     failure_reported: bool,
     state: State<T>,
 }
@@ -261,10 +260,6 @@ impl<T> ServerNonInvite<T> {
         }
     }
 }
-
-// The names of earlier releases.
-#[doc(hidden)]
-pub use self::{ServerNonInvite as ServerOther, ServerNonInviteSnapshot as Image};
 
 #[cfg(test)]
 mod tests {
