@@ -86,7 +86,7 @@ impl RegisterUa {
         }
 
         if let Some(digest) = &mut self.digest {
-            for (name, value) in digest.show(&SIGNED, &branch) {
+            for (name, value) in digest.authorization_fields(&SIGNED, &branch) {
                 text += &format!("{name}: {value}\r\n");
             }
         }
@@ -108,7 +108,7 @@ impl RegisterUa {
             Some(status) => {
                 let login = Login::new(&user(number), PASSWORD).expect("a plain name");
                 let digest = self.digest.insert(DigestClient::new(Arc::new(login)));
-                match digest.hear(response) {
+                match digest.on_challenge(response) {
                     ChallengeOutcome::Asked => RegisterResult::Challenged,
                     _ => RegisterResult::Rejected(status),
                 }

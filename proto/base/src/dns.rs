@@ -210,7 +210,7 @@ pub struct Srv {
     pub target: Name,
 }
 
-/// The result of a DNS query.
+/// The result of a DNS query. Captures store it as JSON, which fixes the serialised names.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     /// A server responded. An empty answer section means that no such records exist.
@@ -221,7 +221,8 @@ pub enum Reply {
         /// The additional section, with addresses of the hosts in the answer section.
         additional: Vec<Record>,
         /// The TTL of a negative answer, in seconds (RFC 2308 5).
-        ttl_of_none: u32,
+        #[serde(rename = "ttl_of_none")]
+        negative_ttl: u32,
     },
     /// Every server timed out or returned an error.
     Failed,

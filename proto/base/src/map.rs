@@ -278,10 +278,10 @@ impl<K: Key, V, P: Storage<V>> Map<K, V, P> {
             .map(|(key, stored)| (key, stored.value()))
     }
 
-    /// Iterates over the `number`-th of `stretches` equal groups of partitions. For call keys, this
-    /// is one segment of the ring. `stretches` must be a power of two no greater than [`PARTS`].
-    pub fn stretch(&self, number: u8, stretches: u8) -> impl Iterator<Item = (&K, &V)> + Clone {
-        let parts = PARTS / usize::from(stretches.max(1));
+    /// Iterates over the `number`-th of `segments` equal groups of partitions. For call keys, this
+    /// is one segment of the ring. `segments` must be a power of two no greater than [`PARTS`].
+    pub fn segment(&self, number: u8, segments: u8) -> impl Iterator<Item = (&K, &V)> + Clone {
+        let parts = PARTS / usize::from(segments.max(1));
         let skipped = parts.saturating_mul(usize::from(number));
         self.parts
             .iter()

@@ -161,7 +161,7 @@ impl SipCall {
     ///
     /// # Errors
     /// [`CallError::Write`] if the target is invalid.
-    pub fn seeking(
+    pub fn outgoing_unresolved(
         dial: &Dial,
         call_id_and_tag: [&str; 2],
         flow: &Flow,
@@ -225,7 +225,7 @@ impl SipCall {
     ///
     /// # Errors
     /// As for [`SipCall::dial`].
-    pub fn seek(
+    pub fn dial_unresolved(
         &mut self,
         id: LegId,
         dial: &Dial,
@@ -288,7 +288,7 @@ impl SipCall {
 
     /// The ID of the first leg.
     #[must_use]
-    pub fn first_name(&self) -> LegId {
+    pub fn first_id(&self) -> LegId {
         self.first.id
     }
 
@@ -305,7 +305,7 @@ impl SipCall {
 
     /// The IDs of all legs.
     #[must_use]
-    pub fn names(&self) -> Vec<LegId> {
+    pub fn leg_ids(&self) -> Vec<LegId> {
         self.all().map(|entry| entry.id).collect()
     }
 
@@ -403,8 +403,7 @@ impl SipCall {
 
     /// Hangs up all legs.
     pub fn hang_up_all(&mut self) {
-        // `names` returns a copy of the legs' IDs.
-        for id in self.names() {
+        for id in self.leg_ids() {
             self.hang_up(id, HangupOptions::default());
         }
     }
@@ -460,14 +459,14 @@ impl SipCall {
 
     /// Whether the leg `root` or any of its forks has not ended.
     #[must_use]
-    pub fn is_standing(&self, root: LegId) -> bool {
+    pub fn has_live_leg_of(&self, root: LegId) -> bool {
         self.all()
             .any(|entry| entry.root == root && entry.leg.ended().is_none())
     }
 
     /// Whether a peer has ended its leg or responded to our BYE.
     #[must_use]
-    pub fn is_end_shared(&self) -> bool {
+    pub fn is_end_confirmed(&self) -> bool {
         self.all().any(|entry| entry.leg.is_end_confirmed())
     }
 
@@ -493,20 +492,20 @@ impl SipCall {
 
     /// Whether the call has ended and all its transactions have terminated.
     #[must_use]
-    pub fn is_over(&self) -> bool {
+    pub fn is_terminated(&self) -> bool {
         !self.kept_open && self.all().all(|entry| entry.leg.is_terminated())
     }
 
     /// Whether the call's snapshots capture all its state; see [`Leg::is_quiescent`].
     #[must_use]
-    pub fn is_at_rest(&self) -> bool {
+    pub fn is_quiescent(&self) -> bool {
         self.all().all(|entry| entry.leg.is_quiescent())
     }
 
     /// Whether the call has ended and can be dropped, because all further retransmissions can be
     /// answered without it; see [`Leg::can_be_dropped`].
     #[must_use]
-    pub fn is_forgettable(&self) -> bool {
+    pub fn can_be_dropped(&self) -> bool {
         !self.kept_open && self.all().all(|entry| entry.leg.can_be_dropped())
     }
 
@@ -644,7 +643,7 @@ impl SipCall {
 
     /// Takes a snapshot of all legs but the first.
     #[must_use]
-    pub fn more_legs(&self, now: Instant) -> OtherLegsSnapshot {
+    pub fn snapshot_other_legs(&self, now: Instant) -> OtherLegsSnapshot {
         let snapshot = |entry: &LegEntry| LegEntrySnapshot {
             id: entry.id,
             root: entry.root,
@@ -724,7 +723,7 @@ impl OtherLegsSnapshot {
 
     /// Whether the leg IDs are unique and within the leg limit. A decoded record is not trusted.
     #[must_use]
-    pub fn is_sound(&self) -> bool {
+    pub fn is_valid(&self) -> bool {
         let others = self.others.iter().map(|other| other.id);
         let mut ids: Vec<LegId> = std::iter::once(self.first.id).chain(others).collect();
         let count = ids.len();

@@ -23,7 +23,7 @@ pub struct Users {
     domains: Vec<String>,
     /// The hashes, keyed by `user:realm`.
     by_name: BTreeMap<String, UserHashes>,
-    /// The result of [`Users::most_have`]: one flag for MD5 and one for SHA-256.
+    /// The result of [`Users::common_algorithms`]: one flag for MD5 and one for SHA-256.
     common_algorithms: [bool; 2],
     fingerprint: u64,
     warnings: Vec<BadUsers>,
@@ -179,7 +179,7 @@ impl Users {
     /// For MD5 and SHA-256, in this order, whether at least half of the users have a hash of that
     /// algorithm. If neither is that common, the flag for MD5 is set.
     #[must_use]
-    pub const fn most_have(&self) -> [bool; 2] {
+    pub const fn common_algorithms(&self) -> [bool; 2] {
         self.common_algorithms
     }
 

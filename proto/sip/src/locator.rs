@@ -82,10 +82,10 @@ pub struct Locator {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Nonce {
     /// The nonce epoch in which it was issued: a counter that all members advance together.
-    pub era: u32,
+    pub epoch: u32,
     /// A [`Sealer::fingerprint`] of the Call-ID and source IP for which it is valid, shortened to
     /// 64 bits.
-    pub place: u64,
+    pub scope: u64,
 }
 
 impl Nonce {
@@ -93,8 +93,8 @@ impl Nonce {
     /// identify a call.
     fn to_payload(self) -> Locator {
         let call = CallId {
-            position: self.place,
-            nonce: self.era.into(),
+            position: self.scope,
+            nonce: self.epoch.into(),
         };
         Locator { call, hint: 0 }
     }
@@ -102,8 +102,8 @@ impl Nonce {
     /// The inverse of [`Self::to_payload`].
     fn from_payload(payload: Locator) -> Option<Self> {
         Some(Self {
-            era: u32::try_from(payload.call.nonce).ok()?,
-            place: payload.call.position,
+            epoch: u32::try_from(payload.call.nonce).ok()?,
+            scope: payload.call.position,
         })
     }
 }
@@ -511,8 +511,8 @@ mod tests {
     fn nonce_and_tag_are_not_interchangeable() {
         let (sealer, mut rng) = (sealer(3, None), rng());
         let nonce = Nonce {
-            era: u32::MAX,
-            place: 7,
+            epoch: u32::MAX,
+            scope: 7,
         };
         let text = sealer.seal_nonce(nonce, &mut rng);
         assert_eq!(sealer.open_nonce(&text), Some(nonce));

@@ -136,8 +136,7 @@ pub fn bye_with_credentials(
         uri: bye.request_uri(),
         body: b"",
     };
-    // `show` computes the Authorization and Proxy-Authorization header fields.
-    let credentials = client.show(&signed, branch);
+    let credentials = client.authorization_fields(&signed, branch);
 
     RequestBuilder::new(Method::Bye, bye.request_uri())
         .via(flow.transport(), flow.advertise.as_ref(), branch)

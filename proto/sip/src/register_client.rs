@@ -235,7 +235,7 @@ impl RegisterClient {
 
     /// Schedules a REGISTER because the registrar is reachable again and may have lost its
     /// bindings. The backoff after a permanent rejection, such as a wrong password, still applies.
-    pub fn on_return(&mut self, now: Instant) {
+    pub fn on_reachable(&mut self, now: Instant) {
         let is_rejected =
             matches!(self.state, RegistrationState::Refused(status, _) if !is_transient(status));
         if !is_rejected {
@@ -264,7 +264,7 @@ impl RegisterClient {
 
     /// The state of the registration.
     #[must_use]
-    pub fn standing(&self) -> &RegistrationState {
+    pub fn state(&self) -> &RegistrationState {
         &self.state
     }
 
@@ -299,11 +299,10 @@ impl RegisterClient {
             uri: &uri,
             body: b"",
         };
-        // `show` computes the Authorization and Proxy-Authorization header fields.
         let credentials = self
             .digest
             .as_mut()
-            .map(|digest| digest.show(&signed, branch));
+            .map(|digest| digest.authorization_fields(&signed, branch));
 
         let aor = format!("<{}>", self.config.aor);
         let own = self.contact(flow);
@@ -332,7 +331,7 @@ impl RegisterClient {
     /// Handles the final response to a request sent on `flow`. `is_member` tests whether a
     /// `host:port` belongs to a cluster member. `timing` is a random number for the refresh jitter,
     /// and the current time.
-    pub fn on_answer(
+    pub fn on_response(
         &mut self,
         response: &Message,
         flow: &Flow,
@@ -375,8 +374,11 @@ impl RegisterClient {
 
     /// Handles a 401 or 407: retries with credentials, unless there are none or they were rejected.
     fn on_challenge(&mut self, response: &Message, now: Instant) -> RegisterAction {
-        // `hear` stores the challenge, and returns `Asked` if a retry may succeed.
-        match self.digest.as_mut().map(|digest| digest.hear(response)) {
+        match self
+            .digest
+            .as_mut()
+            .map(|digest| digest.on_challenge(response))
+        {
             Some(ChallengeOutcome::Asked) => RegisterAction::Again,
             _ => self.on_rejection(response, REJECTED_BACKOFF, now),
         }
@@ -498,7 +500,7 @@ impl RegisterClient {
     }
 
     /// Handles a request that got no response, because of a timeout or an unreachable registrar.
-    pub fn on_silence(&mut self, now: Instant) -> RegisterAction {
+    pub fn on_no_response(&mut self, now: Instant) -> RegisterAction {
         // The next request may go to another server.
         self.reset_digest();
 
@@ -591,7 +593,7 @@ mod tests {
             let response = Message::parse(response.build().unwrap()).unwrap();
             let ours = |host: &str| host.starts_with("192.0.2.");
             let client = &mut self.client;
-            let next = client.on_answer(&response, &flow(), ours, (0, self.now));
+            let next = client.on_response(&response, &flow(), ours, (0, self.now));
             if next == Again {
                 self.request = next_request(client);
             }
@@ -675,13 +677,13 @@ mod tests {
         }
         assert_eq!(delays, [600, 1_200, 2_400, 3_600, 3_600]);
         let refused = RegistrationState::Refused(401, "Unauthorized".to_owned());
-        assert_eq!(*trunk.client.standing(), refused);
+        assert_eq!(*trunk.client.state(), refused);
     }
 
     #[test]
     fn timeout_or_503_fails_over_and_backs_off() {
         let mut trunk = Trunk::new(&[]);
-        assert_eq!(trunk.client.on_silence(trunk.now), Elsewhere);
+        assert_eq!(trunk.client.on_no_response(trunk.now), Elsewhere);
         assert_eq!(trunk.delay_s(), 30);
         assert_eq!(trunk.respond(503, &[]), Elsewhere);
         assert_eq!(trunk.delay_s(), 60);
@@ -775,7 +777,7 @@ mod tests {
     fn nonce_of_silent_server_is_not_sent_to_the_next() {
         let mut trunk = Trunk::new(&[]);
         trunk.respond(401, &[CHALLENGE]);
-        assert_eq!(trunk.client.on_silence(trunk.now), Elsewhere);
+        assert_eq!(trunk.client.on_no_response(trunk.now), Elsewhere);
         let next = next_request(&mut trunk.client);
         assert_eq!(next.header_named("Authorization"), None);
     }
@@ -818,12 +820,12 @@ mod tests {
         let mut trunk = Trunk::new(&[]);
         assert_eq!(trunk.respond(200, &[("Expires", "60")]), Rest);
         trunk.now = after(trunk.now, Duration::from_secs(45));
-        assert_eq!(trunk.client.on_silence(trunk.now), Elsewhere);
+        assert_eq!(trunk.client.on_no_response(trunk.now), Elsewhere);
         assert_eq!(trunk.delay_s(), 5);
-        let state = trunk.client.standing();
+        let state = trunk.client.state();
         assert!(matches!(state, RegistrationState::Registered(_)));
         trunk.now = after(trunk.now, Duration::from_secs(13));
-        trunk.client.on_silence(trunk.now);
+        trunk.client.on_no_response(trunk.now);
         assert_eq!(trunk.delay_s(), 30);
     }
 

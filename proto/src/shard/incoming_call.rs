@@ -130,12 +130,12 @@ pub(crate) fn create(
     if call.accounting.cdr.is_some()
         && let Some(peer) = cx.peer_of(flow)
     {
-        call.accounting.on_peer(call.sip.first_name(), peer);
+        call.accounting.on_peer(call.sip.first_id(), peer);
     }
 
     call.replicates_early = selected.replicates_early;
     call.send_budget = budget;
-    let first = call.sip.first_name();
+    let first = call.sip.first_id();
     call.user = selected.user.map(|user| Box::new((first, user)));
     call.pending_setup = Some(Box::new(setup));
     call.index = IndexEntry::new(Some(initial.transaction), source);

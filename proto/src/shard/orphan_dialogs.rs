@@ -107,7 +107,7 @@ impl OrphanBye {
             return;
         };
         // `Asked` means that the challenge can be answered, and that a retry is due.
-        if digest.hear(challenge) != ChallengeOutcome::Asked {
+        if digest.on_challenge(challenge) != ChallengeOutcome::Asked {
             return;
         }
 

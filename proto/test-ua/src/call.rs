@@ -152,7 +152,7 @@ impl Call {
             uri: &self.target,
             body,
         };
-        digest.show(&request, branch)
+        digest.authorization_fields(&request, branch)
     }
 
     /// Whether the INVITE was answered with a 2xx.

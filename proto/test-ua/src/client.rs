@@ -180,7 +180,7 @@ impl Agent {
             return false;
         };
         // Retry only if the digest client has accepted the challenge.
-        if digest.hear(challenge) != ChallengeOutcome::Asked {
+        if digest.on_challenge(challenge) != ChallengeOutcome::Asked {
             return false;
         }
 

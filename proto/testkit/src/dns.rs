@@ -59,7 +59,7 @@ impl Zone {
         Some(Reply::Answer {
             answer,
             additional,
-            ttl_of_none: 60,
+            negative_ttl: 60,
         })
     }
 }

@@ -210,7 +210,7 @@ pub fn authorization(challenge: &Message, method: &str, credentials: (&str, &str
     let (user, password) = credentials;
     let login = Login::new(user, password).expect("a valid user name");
     let mut client = DigestClient::new(Arc::new(login));
-    let outcome = client.hear(challenge);
+    let outcome = client.on_challenge(challenge);
     assert_eq!(outcome, ChallengeOutcome::Asked, "{challenge:?}");
 
     let signed = SignedRequest {
@@ -218,7 +218,7 @@ pub fn authorization(challenge: &Message, method: &str, credentials: (&str, &str
         uri: "sip:ivr@192.0.2.1",
         body: b"",
     };
-    let (name, value) = client.show(&signed, "mine").remove(0);
+    let (name, value) = client.authorization_fields(&signed, "mine").remove(0);
     format!("{name}: {value}\n")
 }
 

@@ -388,7 +388,7 @@ fn target_set_survives_serialisation() {
         world.resolver.on_reply(&query, reply, world.now);
     }
     let targets = world.resolver.poll_end().unwrap().1.unwrap();
-    let mut original = targets.itinerary();
+    let mut original = targets.target_set();
     let address = |set: &TargetSet| set.target().map(|target| target.address.ip());
     assert_eq!(
         address(&original),

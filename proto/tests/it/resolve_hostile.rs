@@ -82,7 +82,7 @@ fn any_reply(rng: &mut Rng, queried: &Name) -> Reply {
     Reply::Answer {
         answer: any_records(rng, queried),
         additional: any_records(rng, queried),
-        ttl_of_none: rng.random(),
+        negative_ttl: rng.random(),
     }
 }
 
@@ -232,7 +232,7 @@ fn endless_referrals_are_bounded() {
         let reply = Reply::Answer {
             answer: (0..50).filter_map(data).map(record).collect(),
             additional: Vec::new(),
-            ttl_of_none: 1,
+            negative_ttl: 1,
         };
         resolver.on_reply(&query, reply, now);
     }
@@ -267,7 +267,7 @@ fn flood_of_names_does_not_evict_active_entry() {
                 let reply = Reply::Answer {
                     answer: vec![record],
                     additional: Vec::new(),
-                    ttl_of_none: 0,
+                    negative_ttl: 0,
                 };
                 resolver.on_reply(&query, reply, Instant::START);
             }

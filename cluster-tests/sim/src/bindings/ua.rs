@@ -135,7 +135,9 @@ impl RegisteringUa {
         };
         if let Some(digest) = &mut self.digest {
             let cnonce = format!("{}-{}", call.call_id, call.cseq);
-            content.headers.extend(digest.show(&signed, &cnonce));
+            content
+                .headers
+                .extend(digest.authorization_fields(&signed, &cnonce));
         }
 
         content
@@ -183,7 +185,7 @@ impl RegisteringUa {
             200 => self.pending = None,
             401 => {
                 let mut digest = DigestClient::new(Arc::clone(&self.login));
-                if digest.hear(response) != ChallengeOutcome::Asked {
+                if digest.on_challenge(response) != ChallengeOutcome::Asked {
                     return cx.report(Invariant::AnsweredKept, format!("{name}: {response:?}"));
                 }
                 self.digest = Some(digest);

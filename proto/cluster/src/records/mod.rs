@@ -213,7 +213,7 @@ impl<HeldOutput> RecordTable<HeldOutput> {
         count: u8,
     ) -> impl Iterator<Item = (CallId, &RecordEntry<HeldOutput>)> {
         self.entries
-            .stretch(segment, count)
+            .segment(segment, count)
             .map(|(key, entry)| (*key, entry))
     }
 

@@ -251,7 +251,7 @@ impl SipCall {
     /// Cancels the pending initial INVITEs of those legs for which the closure returns a
     /// replacement flow. Unlike [`SipCall::adopt_dials`], it leaves the other legs alone, and is
     /// for calls that this member already runs.
-    pub fn take_back_dials(&mut self, flow: impl Fn(&Leg) -> Option<Flow>) {
+    pub fn cancel_unreachable_dials(&mut self, flow: impl Fn(&Leg) -> Option<Flow>) {
         self.adopt_selected(flow, DialSelection::WithReplacementFlow);
     }
 

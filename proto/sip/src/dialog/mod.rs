@@ -164,7 +164,7 @@ impl Dialog {
 
     /// Sends all further requests on the dialog's existing flow, as for a peer behind a NAT. The
     /// address in the peer's Contact and the route set are no longer used for routing.
-    pub fn go_as_before(&mut self) {
+    pub fn keep_flow(&mut self) {
         self.route_set = vec![NAT_ROUTE.to_owned()];
     }
 
@@ -186,10 +186,10 @@ impl Dialog {
 
         let reachability = Reachability::of(&contact, Some(&via), self.flow.remote);
         // Behind a NAT, requests must use the dialog's flow instead of the Contact, which
-        // `go_as_before` arranges. The same holds for a GRUU, which does not name the peer's
+        // `keep_flow` arranges. The same holds for a GRUU, which does not name the peer's
         // location.
         if reachability == Reachability::Nat || target::is_gruu(&contact) {
-            return self.go_as_before();
+            return self.keep_flow();
         }
 
         // The route set is empty or the pseudo route here, so clearing it revokes an earlier NAT.
@@ -208,7 +208,7 @@ impl Dialog {
             && (target::is_gruu(&contact)
                 || is_callee_behind_nat(&contact, registered.as_ref(), self.flow.remote))
         {
-            self.go_as_before();
+            self.keep_flow();
         }
     }
 

@@ -200,7 +200,7 @@ impl SessionTimer {
     /// When to send BYE if no refresh has arrived: a third of the interval, at most 32 s, before
     /// expiry (RFC 4028 10).
     #[must_use]
-    pub fn gives_up(&self) -> Option<Instant> {
+    pub fn bye_at(&self) -> Option<Instant> {
         #[expect(clippy::arithmetic_side_effects, reason = "Instant saturates")]
         self.ends.map(|ends| ends - self.margin())
     }
@@ -210,9 +210,9 @@ impl SessionTimer {
         Duration::from_secs(u64::from(self.interval / 3).min(BYE_MARGIN_MAX_S))
     }
 
-    /// Postpones the BYE of [`Self::gives_up`] to the actual expiry time, by extending the session
+    /// Postpones the BYE of [`Self::bye_at`] to the actual expiry time, by extending the session
     /// by that margin.
-    pub fn run_out(&mut self) {
+    pub fn extend_to_expiry(&mut self) {
         self.ends = self.ends.map(|ends| after(ends, self.margin()));
     }
 
@@ -356,11 +356,11 @@ mod tests {
                 ours: true,
                 ends: None,
             };
-            assert_eq!(timer.gives_up(), None);
+            assert_eq!(timer.bye_at(), None);
             let timer = timer.started(now);
             let after = |at: Option<Instant>| at.unwrap().since(now).as_secs();
             assert_eq!(after(timer.refresh_at()), refresh);
-            assert_eq!(after(timer.gives_up()), gives_up);
+            assert_eq!(after(timer.bye_at()), gives_up);
             let successor = SessionTimer::restore(timer.snapshot(now), now);
             assert_eq!(successor, timer);
             let theirs = SessionTimer {

@@ -141,7 +141,7 @@ impl DigestClient {
     }
 
     /// Processes a 401 or 407 response: stores its challenges, and returns whether to retry.
-    pub fn hear(&mut self, response: &Message) -> ChallengeOutcome {
+    pub fn on_challenge(&mut self, response: &Message) -> ChallengeOutcome {
         let outcome = self.add_challenges(challenges(response));
         self.needs_retry = outcome == ChallengeOutcome::Asked;
         outcome
@@ -186,13 +186,17 @@ impl DigestClient {
 
     /// Whether the request must be retried with credentials.
     #[must_use]
-    pub fn is_wanted(&self) -> bool {
+    pub fn needs_retry(&self) -> bool {
         self.needs_retry
     }
 
     /// Builds the Authorization and Proxy-Authorization header fields for the next request, and
     /// counts a use of each nonce. The `cnonce` is a hash of `branch`, which is unpredictable.
-    pub fn show(&mut self, request: &SignedRequest<'_>, branch: &str) -> Vec<(String, String)> {
+    pub fn authorization_fields(
+        &mut self,
+        request: &SignedRequest<'_>,
+        branch: &str,
+    ) -> Vec<(String, String)> {
         self.needs_retry = false;
         let cnonce = Hash::Md5.of(&[branch.as_bytes()]);
 
@@ -319,7 +323,7 @@ mod tests {
             format!("{field} {realm} {nonce} {hash} {count}")
         };
         client
-            .show(&REQUEST, "mine")
+            .authorization_fields(&REQUEST, "mine")
             .into_iter()
             .map(line)
             .collect()
@@ -368,15 +372,19 @@ mod tests {
             let mut client = DigestClient::new(login());
             let mut credentials = Vec::new();
             for response in responses {
-                assert_eq!(client.hear(&unauthorized(response)), Asked, "{response}");
-                assert!(client.is_wanted());
+                assert_eq!(
+                    client.on_challenge(&unauthorized(response)),
+                    Asked,
+                    "{response}"
+                );
+                assert!(client.needs_retry());
                 credentials = next_credentials(&mut client);
-                assert!(!client.is_wanted());
+                assert!(!client.needs_retry());
             }
             assert_eq!(credentials, expected);
             let again = unauthorized("WWW x\", realm=\"r\"");
-            assert_eq!(client.hear(&again), Refused, "{responses:?}");
-            assert!(!client.is_wanted());
+            assert_eq!(client.on_challenge(&again), Refused, "{responses:?}");
+            assert!(!client.needs_retry());
         }
     }
 
@@ -385,7 +393,7 @@ mod tests {
         let mut client = DigestClient::new(login());
         let old = unauthorized("WWW n\", realm=\"r\", stale=true");
         for expected in [Asked, Asked, Refused] {
-            assert_eq!(client.hear(&old), expected);
+            assert_eq!(client.on_challenge(&old), expected);
         }
     }
 
@@ -396,7 +404,7 @@ mod tests {
         let both = ["Proxy n\", realm=\"p\"", "WWW m\", realm=\"r\""];
         let answered = both.iter().cycle().take(50).take_while(|challenge| {
             next_credentials(&mut client);
-            client.hear(&unauthorized(challenge)) == Asked
+            client.on_challenge(&unauthorized(challenge)) == Asked
         });
         assert_eq!(answered.count(), 8);
     }
@@ -406,20 +414,20 @@ mod tests {
         let mut client = DigestClient::new(login());
         for realm in 0..REALMS_MAX {
             let challenge = unauthorized(&format!("Proxy n\", realm=\"{realm}\""));
-            assert_eq!(client.hear(&challenge), Asked);
+            assert_eq!(client.on_challenge(&challenge), Asked);
         }
         let one_more = unauthorized("Proxy n\", realm=\"more\"");
-        assert_eq!(client.hear(&one_more), Refused);
+        assert_eq!(client.on_challenge(&one_more), Refused);
         let none = unauthorized("WWW n\", realm=\"r\", qop=\"other\"");
-        assert_eq!(DigestClient::new(login()).hear(&none), Unanswerable);
+        assert_eq!(DigestClient::new(login()).on_challenge(&none), Unanswerable);
     }
 
     #[test]
     fn credentials_have_correct_response_and_echo_opaque() {
         let mut client = DigestClient::new(login());
         let challenge = "WWW n\", realm=\"a \\\"b\\\"\", opaque=\"o\", qop=\"auth-int\"";
-        client.hear(&unauthorized(challenge));
-        let (_, value) = client.show(&REQUEST, "mine").remove(0);
+        client.on_challenge(&unauthorized(challenge));
+        let (_, value) = client.authorization_fields(&REQUEST, "mine").remove(0);
         let fields = DigestParams::parse(&value).unwrap();
         let secret = Hash::Md5.secret("trunk", "a \\\"b\\\"", "secret");
         let body = Hash::Md5.of(&[b"v=0"]);

@@ -2,7 +2,7 @@
 //! 3.3 to 3.6, RFC 8760 2, RFC 3261 22.4).
 //!
 //! Challenges are stateless. A nonce is encrypted and authenticated with the cluster key by a
-//! [`Sealer`]. It is bound to a Call-ID, a source IP and the *nonce epoch* (`era` in the code), a
+//! [`Sealer`]. It is bound to a Call-ID, a source IP and the *nonce epoch*, a
 //! counter that all members advance together. Any member can verify it, and an eavesdropper cannot
 //! use it for another call or address. The caller must enforce single use, with the nonce ID that
 //! an authenticated request gets in [`AuthResult::Known`].
@@ -26,7 +26,7 @@ pub struct DigestServer<'a> {
     /// The realm: a domain without quotes or backslashes.
     pub realm: &'a str,
     /// The current nonce epoch, as known to this member.
-    pub era: u32,
+    pub epoch: u32,
     /// Encrypts and authenticates nonces with the cluster key.
     pub sealer: &'a Sealer,
 }
@@ -51,7 +51,7 @@ pub struct ClaimedIdentity {
     pub nonce: String,
     /// Whether the cluster recently issued the nonce to this source and Call-ID, which shows that
     /// the source address is not spoofed.
-    pub was_asked: bool,
+    pub has_valid_nonce: bool,
 }
 
 /// The result of verifying a request's credentials.
@@ -78,14 +78,14 @@ pub enum AuthResult {
 }
 
 impl Nonce {
-    /// The nonce contents for this request in the current epoch. `place` is a hash of the request's
+    /// The nonce contents for this request in the current epoch. `scope` is a hash of the request's
     /// Call-ID and source IP.
     fn of(server: &DigestServer<'_>, source: &Source<'_>) -> Self {
         let address = source.address.to_canonical().to_string();
         let parts = [source.request.call_id().as_bytes(), address.as_bytes()];
         Self {
-            era: server.era,
-            place: high_bits(server.sealer.fingerprint(&parts)),
+            epoch: server.epoch,
+            scope: high_bits(server.sealer.fingerprint(&parts)),
         }
     }
 
@@ -93,8 +93,8 @@ impl Nonce {
     /// current or next epoch. Another member may have advanced the epoch first. A nonce thus
     /// expires after at most two epochs.
     fn is_valid_for(self, current: Self) -> bool {
-        let oldest_epoch = current.era.wrapping_sub(1);
-        self.place == current.place && self.era.wrapping_sub(oldest_epoch) <= 2
+        let oldest_epoch = current.epoch.wrapping_sub(1);
+        self.scope == current.scope && self.epoch.wrapping_sub(oldest_epoch) <= 2
     }
 }
 
@@ -146,7 +146,7 @@ impl DigestServer<'_> {
             user: fields.get("username")?.to_owned(),
             hash: Algorithm::parse(fields.get("algorithm"))?.hash,
             nonce: fields.get("nonce").unwrap_or_default().to_owned(),
-            was_asked: nonce.is_some_and(|nonce| nonce.is_valid_for(Nonce::of(self, source))),
+            has_valid_nonce: nonce.is_some_and(|nonce| nonce.is_valid_for(Nonce::of(self, source))),
         })
     }
 
@@ -286,10 +286,10 @@ mod tests {
         Sealer::new(keys).unwrap()
     }
 
-    fn server(sealer: &Sealer, era: u32) -> DigestServer<'_> {
+    fn server(sealer: &Sealer, epoch: u32) -> DigestServer<'_> {
         DigestServer {
             realm: REALM,
-            era,
+            epoch,
             sealer,
         }
     }
@@ -342,13 +342,13 @@ mod tests {
         let unauthorized = message("SIP/2.0 401 Unauthorized", "c", &fields);
         let login = Login::new("alice", password).unwrap();
         let mut client = DigestClient::new(Arc::new(login));
-        assert_eq!(client.hear(&unauthorized), ChallengeOutcome::Asked);
+        assert_eq!(client.on_challenge(&unauthorized), ChallengeOutcome::Asked);
         let signed = SignedRequest {
             method: "REGISTER",
             uri: "sip:h",
             body: b"",
         };
-        let (name, value) = client.show(&signed, "mine").remove(0);
+        let (name, value) = client.authorization_fields(&signed, "mine").remove(0);
         format!("{name}: {value}\r\n")
     }
 

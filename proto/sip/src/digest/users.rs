@@ -63,8 +63,8 @@ impl Users {
 
         [Hash::Md5, Hash::Sha256]
             .into_iter()
-            // `most_have` has one flag per algorithm, in this order.
-            .zip(self.most_have())
+            // `common_algorithms` has one flag per algorithm, in this order.
+            .zip(self.common_algorithms())
             .filter(|(_, is_common)| *is_common)
             .map(|(hash, _)| hash)
             .collect()

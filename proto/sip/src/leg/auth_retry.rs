@@ -57,9 +57,8 @@ impl AuthRetries {
             Method::Bye => true,     // the peer must still get it
             _ => !leg_ended,
         };
-        // `is_wanted` is true if the latest challenge can be answered and no retry is built yet.
         let digest = client.digest.as_deref();
-        if !may_retry || !digest.is_some_and(DigestClient::is_wanted) {
+        if !may_retry || !digest.is_some_and(DigestClient::needs_retry) {
             return false;
         }
 

@@ -242,7 +242,7 @@ impl ClientTx {
             && self.flow.is_stream()
             && let Some(machine) = &mut invite.machine
         {
-            machine.hush();
+            machine.stop_retransmitting();
         }
     }
 
@@ -452,8 +452,7 @@ impl ClientTx {
         if self.digest.is_none() {
             self.digest = Some(Box::new(DigestClient::new(login_for(&self.flow)?)));
         }
-        // `hear` stores the challenge and decides whether the request is retried.
-        Some(self.digest.as_mut()?.hear(rejection))
+        Some(self.digest.as_mut()?.on_challenge(rejection))
     }
 
     /// Sends the request and starts the state machine. [`RELIABLE`] is false, so the machine runs

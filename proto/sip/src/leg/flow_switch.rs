@@ -102,7 +102,7 @@ impl FlowSwitcher<'_> {
     /// `is_direct` is true if there is no proxy in between.
     pub(super) fn adopt_registered_flow(&mut self, flow: &Flow, is_direct: bool) {
         if !flow.is_stream() && is_direct {
-            self.dialog.go_as_before(); // use the flow, because the peer's Contact is stale
+            self.dialog.keep_flow(); // use the flow, because the peer's Contact is stale
         }
 
         self.servers.replace_flow(&self.dialog.flow, flow);

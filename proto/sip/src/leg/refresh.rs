@@ -365,7 +365,7 @@ impl Refresher {
     /// When to send BYE if the session is not refreshed, which is shortly before it expires (RFC
     /// 4028 10).
     pub(super) fn expires_at(&self) -> Option<Instant> {
-        self.session.timer().and_then(|timer| timer.gives_up())
+        self.session.timer().and_then(|timer| timer.bye_at())
     }
 
     /// Whether there is a session timer and we are its refresher.

@@ -84,7 +84,7 @@ impl TargetLookup {
         // The failed connection was not the dialog's flow, so it led to the peer's Contact.
         let unreachable = !is_current && dialog.route_set.is_empty();
         if unreachable {
-            dialog.go_as_before();
+            dialog.keep_flow();
         }
         unreachable
     }

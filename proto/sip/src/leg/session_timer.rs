@@ -123,8 +123,7 @@ impl SessionTimerState {
     /// Postpones the BYE, which normally precedes the session's expiry, to the expiry itself.
     pub(super) fn postpone_bye(&mut self) {
         if let Some(timer) = &mut self.timer {
-            // `run_out` extends the session by the time by which the BYE would precede its expiry.
-            timer.run_out();
+            timer.extend_to_expiry();
         }
     }
 

@@ -196,11 +196,10 @@ impl RequestWriter<'_> {
             uri: &hop.uri,
             body: body.map(|(_, body)| body).unwrap_or_default(),
         };
-        // `show` computes the Authorization and Proxy-Authorization header fields.
         let credentials = self
             .digest
             .as_mut()
-            .map(|digest| digest.show(&signed, &egress.branch));
+            .map(|digest| digest.authorization_fields(&signed, &egress.branch));
 
         if is_target_refresh(&method) {
             self.dialog.set_contact(&flow);

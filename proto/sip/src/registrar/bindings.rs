@@ -52,7 +52,7 @@ pub struct Bindings {
     pub(super) lost: Vec<FlowId>,
     /// Whether the latest change has yet to be accepted by the registration webhook.
     #[serde(skip)]
-    pub untold: bool,
+    pub is_unreported: bool,
     /// Whether a registration was dropped on deserialisation because its retention time had passed.
     #[serde(skip)]
     dropped_expired: bool,
@@ -195,7 +195,7 @@ impl Bindings {
         // `suffix` has the bytes after the `postcard` encoding. Its sections are read in the order
         // in which `write` appends them.
         let (mut bindings, mut suffix) = Suffix::split::<Self>(body).ok()?;
-        bindings.untold = suffix.section().ok()? == Some(UNREPORTED);
+        bindings.is_unreported = suffix.section().ok()? == Some(UNREPORTED);
         CSeqTrailer::read(&mut suffix, &mut bindings.entries).ok()?;
         let at_servers = suffix.finish().ok()?.get(AT_SERVERS).ok()?;
         bindings.at_servers = at_servers.unwrap_or_default();
@@ -222,7 +222,7 @@ impl Bindings {
             .map(|entry| entry.retention_ms)
             .max()
             .unwrap_or(0);
-        if self.untold {
+        if self.is_unreported {
             retention_ms = retention_ms.max(UNREPORTED_MS);
         }
 
@@ -230,7 +230,7 @@ impl Bindings {
         out.push(VERSION);
         out.extend_from_slice(&retention_ms.to_le_bytes());
         let mut written = postcard::to_extend(self, out).unwrap_or_default();
-        written.push(if self.untold { UNREPORTED } else { 0 });
+        written.push(if self.is_unreported { UNREPORTED } else { 0 });
         let mut written = CSeqTrailer::write(&self.entries, written);
 
         if self.at_servers.version > 0 {
@@ -243,7 +243,7 @@ impl Bindings {
 
     /// The retention time of serialised bindings, in milliseconds from when they were written.
     #[must_use]
-    pub fn lasts_ms(state: &[u8]) -> u32 {
+    pub fn retention_ms(state: &[u8]) -> u32 {
         let retention = state
             .get(1..HEADER_LEN)
             .and_then(|bytes| bytes.try_into().ok());
@@ -273,7 +273,7 @@ impl Bindings {
             aor,
             entries: entries_by_id.into_values().collect(),
             lost,
-            untold: self.untold || other.untold,
+            is_unreported: self.is_unreported || other.is_unreported,
             dropped_expired: self.dropped_expired || other.dropped_expired,
             at_servers: self.at_servers.max(other.at_servers),
         }
@@ -306,7 +306,7 @@ impl Bindings {
 
     /// Records that a connection has closed. Returns false if no binding uses it, it is already
     /// recorded, or the list is full.
-    pub fn lose(&mut self, flow: FlowId) -> bool {
+    pub fn mark_lost(&mut self, flow: FlowId) -> bool {
         let flows = self.registrations().flat_map(|registration| {
             let others = registration
                 .contacts
@@ -396,7 +396,7 @@ impl Bindings {
     /// Whether this instance has registered a `reg-id` above 1, and so uses several flows (RFC 5626
     /// 4.2).
     #[must_use]
-    pub fn has_ways(&self, instance: &str) -> bool {
+    pub fn has_several_flows(&self, instance: &str) -> bool {
         self.registrations().any(|registration| {
             registration.instance.as_deref() == Some(instance) && registration.reg_id > Some(1)
         })
@@ -405,7 +405,7 @@ impl Bindings {
     /// Returns a fingerprint of the current contacts and their source addresses, ignoring expiry
     /// times.
     #[must_use]
-    pub fn print(&self) -> u64 {
+    pub fn fingerprint(&self) -> u64 {
         self.entries
             .iter()
             .flat_map(Entry::live)

@@ -6,7 +6,7 @@
 //! 1. [`screen`] rejects unsupported extensions and foreign domains, and returns the
 //!    address-of-record (AOR).
 //! 2. The caller authenticates the request and loads that user's [`Bindings`].
-//! 3. [`Bindings::take`] applies the request and returns the response. Its [`BindingChange`]
+//! 3. [`Bindings::apply`] applies the request and returns the response. Its [`BindingChange`]
 //!    indicates whether the bindings must be replicated.
 //!
 //! Three functions compute an AOR: [`aor_of`] for any SIP URI, [`aor_among`] for a URI in one of

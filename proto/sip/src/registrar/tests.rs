@@ -55,7 +55,7 @@ impl User {
     }
 
     fn process_from(&mut self, port: u16, message: &Message) -> RegisterResponse {
-        self.0.take(message, &flow(port), &RULES, |_| false)
+        self.0.apply(message, &flow(port), &RULES, |_| false)
     }
 
     /// The bound URIs, most preferred first, with `@h` as in [`register`].
@@ -143,7 +143,7 @@ fn reg_ids_are_distinct_but_udp_ingress_is_ignored() {
             ..flow(5_060)
         };
         let request = register("a", cseq, &["<sip:a@192.0.2.9>"]);
-        alice.0.take(&request, &flow, &RULES, |_| false);
+        alice.0.apply(&request, &flow, &RULES, |_| false);
         alice.0.phones()[0].id
     };
     assert_eq!(id(1, "n1"), id(2, "n2"));
@@ -248,7 +248,7 @@ fn restarted_ua_replaces_its_old_binding() {
     alice.process_from(2, &named("d", 2));
     assert_eq!(alice.0.phones().len(), 3);
     let is_lost = |flow: &Flow| flow.remote.port() < 3;
-    alice.0.take(&named("e", 3), &flow(3), &RULES, is_lost);
+    alice.0.apply(&named("e", 3), &flow(3), &RULES, is_lost);
     assert_eq!(alice.0.phones().len(), 2);
 }
 
@@ -291,7 +291,7 @@ fn contact_limit_evicts_or_rejects() {
         ..RULES
     };
     let fifth = register("e", 1, &["<sip:e@h>"]);
-    let response = alice.0.take(&fifth, &flow(5_060), &rejecting, |_| false);
+    let response = alice.0.apply(&fifth, &flow(5_060), &rejecting, |_| false);
     assert_eq!((response.status, alice.0.phones().len()), (403, 3));
 }
 
@@ -339,7 +339,7 @@ fn retransmission_that_outlasts_its_grant_binds_again() {
     let (mut alice, message) = (User::new(), register("a", 1, &["<sip:a@h>;expires=10"]));
     for (pause, left) in [(0, 10), (4, 6), (16, 10)] {
         alice.advance(pause);
-        let response = alice.0.take(&message, &flow(5_060), &rules, |_| false);
+        let response = alice.0.apply(&message, &flow(5_060), &rules, |_| false);
         let contact = format!("<sip:a@192.0.2.9>;expires={left}");
         assert_eq!(response.fields, [("Contact", contact)]);
     }
@@ -411,7 +411,7 @@ fn latest_register_wins_for_each_contact() {
             let request = register("a", order, &[&format!("<{uri}>;expires={expires}")]);
             let (side, other) = (rng.random_range(0..writers), rng.random_range(0..9));
             let before = sides[side].clone();
-            sides[side].take(&request, &flow(5_060), &rules, |_| false);
+            sides[side].apply(&request, &flow(5_060), &rules, |_| false);
             let sent = Bindings::read(&sides[side].write(), 0).unwrap();
             assert!(sent.has_all(&before) && !before.has_all(&sent));
             if let Some(other) = sides.get_mut(other).filter(|side| !side.has_all(&sent)) {

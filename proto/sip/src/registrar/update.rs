@@ -132,7 +132,7 @@ impl From<RegisterRejection> for RegisterResponse {
 impl Bindings {
     /// Applies an authorised REGISTER to the bindings and returns the response. `flow` is the
     /// transport path on which it arrived, and `is_lost` tests whether a flow has failed.
-    pub fn take(
+    pub fn apply(
         &mut self,
         request: &Message,
         flow: &Flow,

@@ -64,11 +64,10 @@ impl DnsAnswer {
     /// Extracts the answer to `question`, or returns `None` if the query failed. The cost is
     /// bounded, because only the first `DNS_RECORDS_MAX` records of each section are read.
     pub(super) fn from_reply(question: &Question, reply: Reply) -> Option<Self> {
-        // `Said` is a response from a DNS server, even one without records.
         let Reply::Answer {
             answer,
             additional,
-            ttl_of_none: negative_ttl,
+            negative_ttl: negative_ttl,
         } = reply
         else {
             return None;

@@ -146,11 +146,11 @@ impl Resolver {
     ) -> ResolutionId {
         let mut seed = Seed::default();
         self.rng.fill_bytes(&mut seed);
-        self.begin_alike(uri, supported, seed, now)
+        self.begin_seeded(uri, supported, seed, now)
     }
 
     /// Like `begin`, but the same `seed` and DNS answers always give the same target order.
-    pub fn begin_alike(
+    pub fn begin_seeded(
         &mut self,
         uri: &Uri<'_>,
         supported: &SupportedTransports,

@@ -119,7 +119,7 @@ impl TargetSet {
     }
 
     /// Moves the targets that match `last` to the end, so that they are tried last.
-    pub fn put_off(&mut self, last: impl Fn(&Target) -> bool) {
+    pub fn move_to_end(&mut self, last: impl Fn(&Target) -> bool) {
         // The sort is stable, so both groups keep their order.
         self.targets.dyn_sort_by_key(last);
     }
@@ -218,7 +218,7 @@ impl Targets {
 
     /// The targets as the [`TargetSet`] that a call stores, positioned at the first.
     #[must_use]
-    pub fn itinerary(&self) -> TargetSet {
+    pub fn target_set(&self) -> TargetSet {
         TargetSet {
             targets: self.0.iter().map(|found| found.target).collect(),
             current: 0,

@@ -59,7 +59,7 @@ pub enum State<T = Instant> {
         /// The request as sent.
         request: Bytes,
         /// Timer A, which retransmits the request; `None` on reliable transports and after
-        /// [`ClientInvite::hush`].
+        /// [`ClientInvite::stop_retransmitting`].
         a: Option<Retransmit<T>>,
         /// Timer B, the transaction timeout.
         b: T,
@@ -143,7 +143,7 @@ impl ClientInvite {
 
     /// Stops Timer A, so that a request that is no longer wanted is not retransmitted. Timer B
     /// keeps running, and responses are handled as before.
-    pub fn hush(&mut self) {
+    pub fn stop_retransmitting(&mut self) {
         if let State::Calling { a, .. } = &mut self.state {
             *a = None;
         }

@@ -109,7 +109,7 @@ impl Authenticator<'_> {
         };
         let address = flow.remote.ip();
         let claim = server.claim(&Source { request, address });
-        let Some(claim) = claim.filter(|claim| claim.was_asked) else {
+        let Some(claim) = claim.filter(|claim| claim.has_valid_nonce) else {
             return false;
         };
 

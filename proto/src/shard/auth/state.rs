@@ -104,7 +104,7 @@ impl AuthState {
     ) -> Option<DigestServer<'a>> {
         Some(DigestServer {
             realm: self.users.as_ref()?.realm(request)?,
-            era: self.nonce_epoch,
+            epoch: self.nonce_epoch,
             sealer,
         })
     }
@@ -146,7 +146,7 @@ impl AuthState {
     ) -> Option<UserQuery> {
         // Require our nonce, so that a spoofed source cannot cause a lookup.
         let claim = self.directory_claim(sealer, request, flow);
-        let claim = claim.filter(|claim| claim.was_asked)?;
+        let claim = claim.filter(|claim| claim.has_valid_nonce)?;
 
         let users = self.users.as_ref()?;
         let party = match request.method() {

@@ -28,7 +28,7 @@ impl PendingLeg {
     /// Extracts the pending state from a call that has just been decoded.
     pub(crate) fn take(sip: &mut SipCall) -> Vec<Self> {
         let mut pending = Vec::new();
-        for id in sip.names() {
+        for id in sip.leg_ids() {
             let Some(leg) = sip.leg_mut(id) else {
                 continue;
             };

@@ -36,7 +36,7 @@ const EVENT_CHAIN_MAX: u16 = 1_000;
 impl CallRunner<'_> {
     /// Delivers a call-level event, on the oldest leg.
     pub(crate) fn deliver_call_event(&mut self, event: Event, now: Instant) {
-        self.deliver_event(self.call.sip.first_name(), event, now);
+        self.deliver_event(self.call.sip.first_id(), event, now);
     }
 
     /// Delivers an event and executes the resulting commands. Each leg that fails to start then
@@ -62,8 +62,7 @@ impl CallRunner<'_> {
                 // The session timer of a 2xx differs for a UA that may be registered. That is so
                 // for an authenticated caller, and for a callee, which can have a connection to us
                 // only if it has registered over that connection.
-                let may_be_registered =
-                    self.call.user.is_some() || leg != self.call.sip.first_name();
+                let may_be_registered = self.call.user.is_some() || leg != self.call.sip.first_id();
                 let command = self.cx.apps.apply_session_timer(command, may_be_registered);
                 let command = self.cx.auth.sanitize_command(command);
                 failed_legs.extend(self.execute(leg, command, commands.as_slice(), now));

@@ -106,7 +106,8 @@ impl Dialer<'_> {
         }
 
         let (call_id, tag) = self.new_leg_ids();
-        self.sip.seek(id, dial, [&call_id, &tag], &flow)?;
+        self.sip
+            .dial_unresolved(id, dial, [&call_id, &tag], &flow)?;
         if let Some(leg) = self.sip.leg_mut(id) {
             leg.set_targets(TargetSet::to(Target {
                 transport: Transport::Udp,
@@ -162,7 +163,7 @@ impl Dialer<'_> {
             .ok_or(CallError::NoAddress(hop))?;
 
         let names = [call_id.as_str(), &tag];
-        self.sip.seek(id, dial, names, &flow)?;
+        self.sip.dial_unresolved(id, dial, names, &flow)?;
         self.resolve_target(id, now);
         Ok(())
     }
@@ -235,7 +236,7 @@ impl Dialer<'_> {
         let flows = self.cx.flows(self.key);
         self.sip.adopt_dials(|leg| flows.replacement_flow(leg));
         self.save_targets();
-        for id in self.sip.names() {
+        for id in self.sip.leg_ids() {
             self.resolve_target(id, now);
         }
     }
@@ -243,7 +244,8 @@ impl Dialer<'_> {
     /// Like `adopt_dials`, for a call that this member already owned.
     pub(crate) fn cancel_unreachable_dials(&mut self) {
         let flows = self.cx.flows(self.key);
-        self.sip.take_back_dials(|leg| flows.replacement_flow(leg));
+        self.sip
+            .cancel_unreachable_dials(|leg| flows.replacement_flow(leg));
         self.save_targets();
     }
 

@@ -355,7 +355,7 @@ impl CallRunner<'_> {
         ended: bool,
         now: Instant,
     ) {
-        let first = self.call.sip.first_name();
+        let first = self.call.sip.first_id();
         for leg in pending {
             self.requests().resend_requests(leg);
         }
@@ -404,7 +404,7 @@ impl CallRunner<'_> {
         let sip = &self.call.sip;
         let counted = self.call.index.is_counted;
         self.call.peers.retain(|(leg, peer)| {
-            let is_live = sip.is_standing(*leg);
+            let is_live = sip.has_live_leg_of(*leg);
             if !is_live && counted {
                 self.cx.peers.end(peer, now);
             }

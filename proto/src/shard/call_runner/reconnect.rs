@@ -318,7 +318,7 @@ impl FlowRepair<'_> {
         let flows = self.cx.flows(self.key);
         let is_allowed = |target: &Target| is_new_hop || flows.may_connect_back(current, *target);
         let mut ordered = usable_first(targets, &self.cx.peers);
-        ordered.put_off(|target| !is_allowed(target));
+        ordered.move_to_end(|target| !is_allowed(target));
         let target = ordered.target().filter(is_allowed)?;
 
         let changes_transport = !is_new_hop && target.transport != current.transport();

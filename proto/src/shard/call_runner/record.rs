@@ -252,7 +252,7 @@ impl CallRunner<'_> {
 /// partition, an end by a UA normally prevails over another owner's state, whereas a timeout may
 /// merely show that this member was cut off (PROTOCOL.md rule 22).
 fn ending(call: &ActiveCall) -> Ending {
-    match (call.sip.ended(), call.sip.is_end_shared()) {
+    match (call.sip.ended(), call.sip.is_end_confirmed()) {
         (None, _) => Ending::No,
         // A UA ends only its own leg of a lingering call, which may outlive its legs, and never the
         // call itself (rule 29).

@@ -168,7 +168,7 @@ pub(crate) fn remote_party(leg: &Leg) -> EndedBy {
 fn incoming_leg(sip: &SipCall) -> Option<LegId> {
     let first = sip.first();
     let is_incoming = !first.is_outgoing() && !first.dialog().call_id.is_empty();
-    is_incoming.then(|| sip.first_name())
+    is_incoming.then(|| sip.first_id())
 }
 
 fn is_answered(leg: &Leg) -> bool {

@@ -237,7 +237,7 @@ impl ActiveCall {
         } = snapshot;
 
         peers.truncate(PEERS_PER_CALL_MAX);
-        if !sip.other_legs.is_sound() {
+        if !sip.other_legs.is_valid() {
             return Err(RestoreError::Legs);
         }
         let Some(app) = apps.named(&app) else {
@@ -287,7 +287,7 @@ impl ActiveCall {
                 && !leg.is_unacked()
                 && !leg.is_refreshing()
         };
-        self.sip.legs().all(|(_, leg)| is_established(leg)) || self.sip.is_forgettable()
+        self.sip.legs().all(|(_, leg)| is_established(leg)) || self.sip.can_be_dropped()
     }
 
     /// Returns whether the encoded state captures the whole call, so that it can hibernate.
@@ -301,7 +301,7 @@ impl ActiveCall {
             && !is_waiting
             && !self.faulted
             && self.index.setup_source.is_none()
-            && self.sip.is_at_rest()
+            && self.sip.is_quiescent()
     }
 
     /// Validates the caller's address, or adds to its budget, on a received message.

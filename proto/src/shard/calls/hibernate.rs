@@ -58,7 +58,7 @@ impl CallsHandler<'_> {
         // A call that is over, has no record and has no output at the gate leaves nothing behind.
         // `is_early` means that the call has never been replicated.
         let has_no_record = || cluster.owned(key).is_early();
-        if call.sip.is_over() && has_no_record() && !cluster.owned(key).is_holding() {
+        if call.sip.is_terminated() && has_no_record() && !cluster.owned(key).is_holding() {
             self.cx.cluster.owned_mut(key).forget();
             self.drop_call(key, now);
             return Hibernation::Inactive;
@@ -72,7 +72,7 @@ impl CallsHandler<'_> {
             return Hibernation::Active;
         }
 
-        if call.sip.is_forgettable() {
+        if call.sip.can_be_dropped() {
             self.retire(key, now);
             return Hibernation::Inactive;
         }

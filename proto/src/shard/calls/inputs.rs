@@ -106,7 +106,7 @@ fn on_early_ack(cx: &mut ShardContext, key: CallId, call: &mut ActiveCall, now: 
     // has handled.
     if cx.cluster.connectivity().may_be_split()
         && !cx.cluster.owned(key).is_early()
-        && let Some(caller) = call.sip.leg_mut(call.sip.first_name())
+        && let Some(caller) = call.sip.leg_mut(call.sip.first_id())
         && caller.dialog().stage == DialogState::Early
         && !caller.is_unacked()
     {

@@ -177,7 +177,7 @@ impl CallTable {
 
     /// Returns the active calls in one segment of the ring.
     pub(crate) fn active_in(&self, segment: u8) -> impl Iterator<Item = &ActiveCall> {
-        let active = self.active.stretch(segment, RING_SEGMENTS);
+        let active = self.active.segment(segment, RING_SEGMENTS);
         active.map(|(_, call)| &**call)
     }
 
@@ -187,9 +187,9 @@ impl CallTable {
     pub(super) fn address_check_candidates_in(&self, segment: u8) -> impl Iterator<Item = CallId> {
         let active = self
             .active
-            .stretch(segment, RING_SEGMENTS)
+            .segment(segment, RING_SEGMENTS)
             .map(|(key, _)| *key);
-        let hibernated = self.hibernated.stretch(segment, RING_SEGMENTS);
+        let hibernated = self.hibernated.segment(segment, RING_SEGMENTS);
         let foreign = hibernated.filter(|(_, call)| !call.is_local);
         active.chain(foreign.map(|(key, _)| *key))
     }

@@ -256,7 +256,7 @@ impl CallsHandler<'_> {
     /// Sends a new offer on each leg, because its UA has also received messages from another member
     /// (PROTOCOL.md rule 22, SIP.md S3.3). A UA that has ended its dialog rejects it.
     pub(crate) fn renegotiate(&mut self, key: CallId, now: Instant) {
-        let legs = self.calls.get(key).map(|call| call.sip.names());
+        let legs = self.calls.get(key).map(|call| call.sip.leg_ids());
         for id in legs.into_iter().flatten() {
             self.migrate_leg(key, id, RefreshReason::Returned, now);
             if let Some(leg) = self.leg_mut(key, id) {

@@ -72,7 +72,7 @@ pub(crate) fn create(
     call.index = IndexEntry::new(None, source);
 
     if remote.is_none() {
-        let requester = DnsRequester::Leg(key, call.sip.first_name());
+        let requester = DnsRequester::Leg(key, call.sip.first_id());
         cx.dns.begin(&hop, requester, None, now);
     }
     Ok((key, call))
@@ -129,7 +129,7 @@ fn first_leg(
 
     let tag = cx.ids.seal_tag(key, call_id);
     if remote.is_none() {
-        let call = SipCall::seeking(dial, [call_id, &tag], &flow);
+        let call = SipCall::outgoing_unresolved(dial, [call_id, &tag], &flow);
         return call.map_err(|error| OriginateError::Invite(error.to_string()));
     }
 

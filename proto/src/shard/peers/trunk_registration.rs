@@ -217,7 +217,7 @@ impl Trunks {
     pub(crate) fn on_peer_recovered(&mut self, peer: usize, now: Instant) {
         let trunk = self.index_of(peer).map(|at| &mut self.0[at]);
         if let Some(registrant) = trunk.and_then(|trunk| trunk.registrant.as_mut()) {
-            registrant.on_return(now);
+            registrant.on_reachable(now);
         }
     }
 
@@ -228,7 +228,7 @@ impl Trunks {
             return summary;
         };
 
-        let (left_s, error) = match registrant.standing() {
+        let (left_s, error) = match registrant.state() {
             // No attempt has had an outcome yet.
             RegistrationState::Tried => (None, None),
             RegistrationState::Registered(until) => (Some(until.since(now).as_secs()), None),
@@ -264,7 +264,7 @@ impl Trunk {
             .registrant
             .as_ref()
             .filter(|client| !client.is_leaving())
-            .map(RegisterClient::standing);
+            .map(RegisterClient::state);
         let is_new = |address: &String| !self.known_addresses.contains(address);
         matches!(state, Some(RegistrationState::Refused(403, _)))
             && advertised_addresses(cx, |_| true).iter().any(is_new)
@@ -319,7 +319,7 @@ impl Trunk {
             let action = self
                 .registrant
                 .as_mut()
-                .map(|client| client.on_silence(now));
+                .map(|client| client.on_no_response(now));
             self.apply_action(cx, action, now);
         } else if self
             .registrant
@@ -406,7 +406,7 @@ impl Trunk {
     fn log_failure(&self, cx: &ShardContext) {
         let status = cx.peers.at(self.peer);
         let name = status.map_or("", |status| status.rules.name.as_str());
-        match self.registrant.as_ref().map(RegisterClient::standing) {
+        match self.registrant.as_ref().map(RegisterClient::state) {
             Some(RegistrationState::Refused(0, _)) if self.pending.is_none() => {
                 tracing::warn!(peer = name, "trunk registration got no response; retrying");
             }
@@ -449,7 +449,7 @@ impl Trunk {
         };
 
         let Some(flow) = flow else {
-            registrant.on_silence(now);
+            registrant.on_no_response(now);
             return;
         };
 
@@ -457,7 +457,7 @@ impl Trunk {
         let tag = cx.ids.random();
         let request = registrant.request_through(route.as_deref(), &flow, &branch, tag);
         let Some(request) = request else {
-            registrant.on_silence(now);
+            registrant.on_no_response(now);
             return;
         };
 
@@ -491,7 +491,7 @@ impl Trunk {
         };
         let random = cx.ids.random();
         let action =
-            registrant.on_answer(response, &pending.flow, is_member_address, (random, now));
+            registrant.on_response(response, &pending.flow, is_member_address, (random, now));
         if action != RegisterAction::Again {
             cx.stats.count_duty(DutyKind::Register, status < 300);
         }

@@ -364,7 +364,7 @@ fn target_bindings(
     // `has_ways` means that the instance uses several flows (RFC 5626). Any other UA is identified
     // by `phone`, an ID that is stable until the UA restarts.
     let ua_id = |binding: &Binding| match binding.reg_id.and(binding.instance.as_ref()) {
-        Some(instance) if bindings.has_ways(instance) => cx.ids.keyed_hash(instance),
+        Some(instance) if bindings.has_several_flows(instance) => cx.ids.keyed_hash(instance),
         _ => binding.phone,
     };
     targets

@@ -124,7 +124,7 @@ None
             RegistrarRequest::Gone { flow } => {
                 let mut bindings = load(cx);
                 // `lose` marks the bindings on this connection as unreachable.
-                if bindings.lose(flow) {
+                if bindings.mark_lost(flow) {
                     if proxied::is_proxied(user_of(&bindings)) {
                         self.messages
                             .reconnecting
@@ -139,7 +139,7 @@ None
                     return Err(SignalError::NoCall);
                 }
                 // `untold` means that the webhook has yet to report a change.
-                bindings.untold = webhook::is_enabled(cx);
+                bindings.is_unreported = webhook::is_enabled(cx);
                 store_bindings(cx, key, &bindings, now);
                 self.schedule(cx, key, &bindings, now);
             }
@@ -279,14 +279,14 @@ None
         // `sweep` removes the expired ones, and `print` hashes the rest.
         let has_webhook = webhook::is_enabled(cx);
         let has_expired = has_webhook && bindings.sweep();
-        let hash_before = has_webhook.then(|| bindings.print());
+        let hash_before = has_webhook.then(|| bindings.fingerprint());
 
         // A UA that registers over a connection may have abandoned another one. `phones` returns
         // the current bindings.
         let bindings_before = flow.is_stream().then(|| bindings.phones());
         let is_lost = |flow: &Flow| cx.node.is_connection_lost(flow);
         // `take` applies the REGISTER to the bindings.
-        let mut response = bindings.take(request, flow, policy, is_lost);
+        let mut response = bindings.apply(request, flow, policy, is_lost);
         if let Some(outcome) = proxied.and_then(|proxied| proxied.outcome) {
             outcome.apply(&mut bindings, request, &mut response);
         }
@@ -300,8 +300,8 @@ None
         }
 
         let mut change = response.change;
-        if has_expired || hash_before.is_some_and(|hash| hash != bindings.print()) {
-            bindings.untold = true;
+        if has_expired || hash_before.is_some_and(|hash| hash != bindings.fingerprint()) {
+            bindings.is_unreported = true;
             change = BindingChange::Fresh;
         }
         // A `Quiet` change is only stored here. A `Fresh` one is replicated.
@@ -358,8 +358,8 @@ None
             return;
         };
 
-        if webhook::is_enabled(cx) && !bindings.untold {
-            bindings.untold = true;
+        if webhook::is_enabled(cx) && !bindings.is_unreported {
+            bindings.is_unreported = true;
             store_bindings(cx, key, &bindings, now);
         }
         self.schedule(cx, key, &bindings, now);
@@ -431,7 +431,7 @@ None
                 && let Some(mut bindings) = load_bindings(cx, key, now)
                 && bindings.replace(&old_flow, &new_flow)
             {
-                bindings.untold = webhook::is_enabled(cx);
+                bindings.is_unreported = webhook::is_enabled(cx);
                 store_bindings(cx, key, &bindings, now);
                 self.schedule(cx, key, &bindings, now);
             }

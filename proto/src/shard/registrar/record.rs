@@ -149,7 +149,7 @@ impl NamedRecordMerge for BindingsMerge {
 
     /// Returns for how many milliseconds after a write the record is kept.
     fn lasts_ms(&self, _kind: u8, state: &[u8]) -> u32 {
-        Bindings::lasts_ms(state)
+        Bindings::retention_ms(state)
     }
 }
 

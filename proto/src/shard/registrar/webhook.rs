@@ -79,7 +79,7 @@ impl Webhook {
         self.expiries.set(key, imminent.or(expiry));
 
         // `untold` is the dirty bit in the record.
-        if bindings.untold
+        if bindings.is_unreported
             && !self.in_progress.contains_key(&key)
             && !self.due.times().contains_key(&key)
         {
@@ -159,15 +159,15 @@ impl Webhook {
         let swept = bindings.sweep();
         // `print` hashes the bindings. The bit is cleared only if they have not changed since the
         // post.
-        if swept || delivered == Some(bindings.print()) {
-            bindings.untold = swept;
+        if swept || delivered == Some(bindings.fingerprint()) {
+            bindings.is_unreported = swept;
             store_bindings(cx, key, &bindings, now);
         }
         self.schedule(cx, key, &bindings, now);
     }
 
     fn post(&mut self, cx: &mut ShardContext, key: CallId, now: Instant) {
-        let bindings = load_bindings(cx, key, now).filter(|bindings| bindings.untold);
+        let bindings = load_bindings(cx, key, now).filter(|bindings| bindings.is_unreported);
         let (Some(bindings), Some(url)) = (bindings, &cx.apps.urls().events) else {
             return;
         };
@@ -180,7 +180,7 @@ impl Webhook {
             .unwrap_or(pushes::TASK_NUMBER + 1);
         let post = PendingPost {
             number: self.last_task_number,
-            hash: bindings.print(),
+            hash: bindings.fingerprint(),
             until: now + TIMEOUT,
         };
         self.in_progress.insert(key, post);

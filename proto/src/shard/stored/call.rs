@@ -84,7 +84,7 @@ impl StateV2 {
                 age_ms: millis(now.since(call.started)),
             },
             first_leg_ext: call.sip.first().extra_snapshot(now),
-            other_legs: call.sip.more_legs(now),
+            other_legs: call.sip.snapshot_other_legs(now),
             app_version: call.app.state_version(),
             tasks: StoredTasks::from(&call.tasks),
             peers,

@@ -100,7 +100,7 @@ impl DnsLookups {
 
         let resolver = &mut self.resolver;
         let id = match seed {
-            Some(seed) => resolver.begin_alike(&parsed, &self.supported, seed, now),
+            Some(seed) => resolver.begin_seeded(&parsed, &self.supported, seed, now),
             None => resolver.begin(&parsed, &self.supported, now),
         };
         self.requesters.insert(id, requester);
@@ -157,8 +157,8 @@ impl DnsLookups {
 pub(crate) fn usable_first(targets: &Targets, peers: &PeerTable) -> TargetSet {
     // `itinerary` returns the targets in the order in which to try them, and `put_off` moves some
     // to the end.
-    let mut target_set = targets.itinerary();
-    target_set.put_off(|target| peers.has_timed_out(target.address));
-    target_set.put_off(|target| peers.is_down(target.address));
+    let mut target_set = targets.target_set();
+    target_set.move_to_end(|target| peers.has_timed_out(target.address));
+    target_set.move_to_end(|target| peers.is_down(target.address));
     target_set
 }

@@ -131,7 +131,7 @@ impl<'a> OutgoingCallDriver<'a> {
     }
 
     fn leg(&mut self) -> LegId {
-        let names = self.call.names();
+        let names = self.call.leg_ids();
         names[self.choices.below(names.len())]
     }
 
@@ -295,7 +295,7 @@ impl<'a> OutgoingCallDriver<'a> {
         (
             first.snapshot(now),
             first.extra_snapshot(now),
-            call.more_legs(now),
+            call.snapshot_other_legs(now),
         )
     }
 
@@ -333,6 +333,6 @@ impl<'a> OutgoingCallDriver<'a> {
             .legs()
             .map(|(id, leg)| (id, leg.ended()))
             .collect();
-        assert!(self.call.is_over(), "{left:?}");
+        assert!(self.call.is_terminated(), "{left:?}");
     }
 }

@@ -52,9 +52,9 @@ impl SearchList {
         let deadline = Instant::now() + SEARCH_TIMEOUT;
         let mut has_domain_failed = false;
         // A negative result may be cached only for the shortest negative caching TTL
-        // (`ttl_of_none`) of all names that were tried. `Reply::Answer` is any reply that is not a
+        // (`negative_ttl`) of all names that were tried. `Reply::Answer` is any reply that is not a
         // failure.
-        let mut negative_ttl = u32::MAX;
+        let mut shortest_ttl = u32::MAX;
         for name in self.completions(&question.name) {
             let completed = Question { name, ..*question };
             let found = timeout_at(deadline, try_domain(&completed, &query)).await;
@@ -62,8 +62,8 @@ impl SearchList {
                 Ok(DomainResult::HostExists(reply)) => {
                     return with_alias(reply, &question.name, completed.name);
                 }
-                Ok(DomainResult::NoHost(Reply::Answer { ttl_of_none, .. })) => {
-                    negative_ttl = negative_ttl.min(ttl_of_none);
+                Ok(DomainResult::NoHost(Reply::Answer { negative_ttl, .. })) => {
+                    shortest_ttl = shortest_ttl.min(negative_ttl);
                 }
                 Ok(DomainResult::NoHost(Reply::Failed)) => has_domain_failed = true,
                 Err(_) => {
@@ -79,8 +79,8 @@ impl SearchList {
             return Reply::Failed;
         }
 
-        if let Reply::Answer { ttl_of_none, .. } = &mut reply {
-            *ttl_of_none = negative_ttl.min(*ttl_of_none);
+        if let Reply::Answer { negative_ttl, .. } = &mut reply {
+            *negative_ttl = shortest_ttl.min(*negative_ttl);
         }
         reply
     }
@@ -195,7 +195,7 @@ mod tests {
             Reply::Answer {
                 answer: Vec::from_iter(exists.then_some(Record { owner, ttl, data })),
                 additional: Vec::new(),
-                ttl_of_none: ttl,
+                negative_ttl: ttl,
             }
         };
         let (list, name) = (search_list(POD), name(text));

@@ -101,7 +101,7 @@ fn read_host(text: &str, query: &Question) -> Option<Reply> {
     Some(Reply::Answer {
         answer: records.collect(),
         additional: Vec::new(),
-        ttl_of_none: 0,
+        negative_ttl: 0,
     })
 }
 

@@ -75,7 +75,7 @@ impl DnsResponse<'_> {
         Ok(Reply::Answer {
             answer: records(answer),
             additional: records(additional),
-            ttl_of_none: negative_ttl(authority),
+            negative_ttl: negative_ttl(authority),
         })
     }
 }

@@ -106,7 +106,7 @@ pub(crate) fn register_with(
                 uri: &uri,
                 body: b"",
             };
-            let credentials = client.show(&signed, &branch).into_iter();
+            let credentials = client.authorization_fields(&signed, &branch).into_iter();
             let credentials = credentials.map(|(name, value)| format!("{name}: {value}\r\n"));
             let register = request(
                 "REGISTER",
@@ -123,7 +123,7 @@ pub(crate) fn register_with(
             }
             assert!(sent.starts_with(expected), "{sent}");
             let newest = shard.last_sent().clone();
-            assert_eq!(client.hear(&newest), ChallengeOutcome::Asked);
+            assert_eq!(client.on_challenge(&newest), ChallengeOutcome::Asked);
         }
     }
 }

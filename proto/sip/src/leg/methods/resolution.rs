@@ -165,7 +165,7 @@ impl Leg {
 
     /// Sends requests on the dialog's flow instead of to its remote target, without a lookup.
     pub fn keep_flow(&mut self) {
-        self.dialog.go_as_before();
+        self.dialog.keep_flow();
         self.set_next_hop(None);
     }
 

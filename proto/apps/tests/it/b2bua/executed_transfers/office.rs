@@ -221,7 +221,7 @@ impl Office {
 
         for (cseq, expected) in [(1, "401 REGISTER"), (2, "200 REGISTER")] {
             let branch = format!("{user}r{cseq}");
-            let credentials = client.show(&signed, &format!("z9hG4bK{branch}"));
+            let credentials = client.authorization_fields(&signed, &format!("z9hG4bK{branch}"));
             let fields = credentials
                 .iter()
                 .map(|(name, value)| format!("{name}: {value}\n"));
@@ -237,7 +237,7 @@ impl Office {
             let response = self.world.latest(expected).message;
             assert_eq!(response.call_id(), user);
             if cseq == 1 {
-                client.hear(&response);
+                client.on_challenge(&response);
             }
         }
     }
