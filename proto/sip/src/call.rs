@@ -13,6 +13,7 @@
 //! it is kept open. Most queries here combine the corresponding query of [`Leg`] over all legs.
 
 mod forking;
+mod takeover;
 
 use std::sync::Arc;
 
@@ -30,6 +31,8 @@ use super::transaction::key::TransactionKey;
 use callring_base::flow::Flow;
 use callring_base::limits::LEGS_PER_CALL_MAX;
 use callring_base::time::Instant;
+
+pub use takeover::PendingLeg;
 
 /// A leg with its ID.
 #[derive(Clone, Debug)]
@@ -140,7 +143,7 @@ impl SipCall {
         Self::with_first_leg(Leg::incoming(invite, flow, local_tag, now))
     }
 
-    /// Creates a call by sending an INVITE; see [`Leg::outgoing`].
+    /// Creates a call by sending an INVITE; see `Leg::outgoing`.
     ///
     /// # Errors
     /// [`CallError::Write`] if the INVITE cannot be built.
@@ -157,7 +160,7 @@ impl SipCall {
     }
 
     /// Creates an outgoing call whose next hop must first be resolved; see
-    /// [`Leg::outgoing_unresolved`].
+    /// `Leg::outgoing_unresolved`.
     ///
     /// # Errors
     /// [`CallError::Write`] if the target is invalid.
@@ -205,7 +208,7 @@ impl SipCall {
             .map(|entry| entry.id)
     }
 
-    /// Adds an outgoing leg and queues its INVITE; see [`Leg::outgoing`].
+    /// Adds an outgoing leg and queues its INVITE; see `Leg::outgoing`.
     ///
     /// # Errors
     /// [`CallError::TooMany`] if the leg limit is reached, [`CallError::Ended`] if the call has
@@ -221,7 +224,7 @@ impl SipCall {
     }
 
     /// Adds an outgoing leg whose INVITE waits until DNS has resolved its next hop; see
-    /// [`Leg::outgoing_unresolved`].
+    /// `Leg::outgoing_unresolved`.
     ///
     /// # Errors
     /// As for [`SipCall::dial`].
@@ -357,10 +360,10 @@ impl SipCall {
         let key = server_key(request);
         let cancelled_invite = key.cancelled_invite();
         let has_transaction = |leg: &Leg| {
-            leg.has_server_transaction(&key)
+            leg.servers().has(&key)
                 || cancelled_invite
                     .as_ref()
-                    .is_some_and(|invite| leg.has_server_transaction(invite))
+                    .is_some_and(|invite| leg.servers().has(invite))
         };
 
         self.find(has_transaction)
@@ -369,7 +372,9 @@ impl SipCall {
             .unwrap_or(self.first.id)
     }
 
-    /// Handles a 401 or 407; see [`Leg::on_challenge`]. Call it before [`SipCall::on_response`].
+    /// Handles a 401 or 407. Call it before [`SipCall::on_response`]. `login` returns our
+    /// credentials for the request's flow. Returns `None` if there are none or the request already
+    /// has a final response.
     pub fn on_challenge(
         &mut self,
         rejection: &Message,
@@ -377,11 +382,36 @@ impl SipCall {
     ) -> Option<ChallengeOutcome> {
         // Each fork has its own copy of the INVITE transaction, so every leg must see the
         // challenge. Unlike `next`, `last` visits them all.
-        let challenge = |leg: &mut Leg| leg.on_challenge(rejection, login);
+        let challenge = |leg: &mut Leg| leg.clients_mut().on_challenge(rejection, login);
         self.legs_mut().filter_map(challenge).last()
     }
 
-    /// Ends a leg; see [`Leg::hang_up_with`]. Cancelling an INVITE cancels all its forks.
+    /// Adopts the connection on which a callee has responded to our initial INVITE, in place of the
+    /// lost one that carried the INVITE (RFC 3261 18.2.2).
+    pub fn adopt_response_flow(&mut self, response: &Message, flow: &Flow) {
+        let branch = response.branch().unwrap_or_default();
+        for leg in self.legs_mut() {
+            if leg.clients().has_initial_invite_with(branch) {
+                leg.adopt_response_flow(flow);
+            }
+        }
+    }
+
+    /// Yields the next hops that callees have just given as host names. Resolve each, and pass the
+    /// result to [`Leg::set_next_hop`].
+    pub fn take_hops_to_resolve(&mut self) -> impl Iterator<Item = (LegId, String)> {
+        self.all_mut()
+            .filter_map(|entry| Some((entry.id, entry.leg.take_hop_to_resolve()?)))
+    }
+
+    /// Yields the next hops whose server has stopped responding to in-dialog requests. Resolve
+    /// each, and pass another of its servers to [`Leg::try_server`].
+    pub fn take_unresponsive_hops(&mut self) -> impl Iterator<Item = (LegId, String)> {
+        self.all_mut()
+            .filter_map(|entry| Some((entry.id, entry.leg.take_unresponsive_hop()?)))
+    }
+
+    /// Ends a leg; see `Leg::hang_up_with`. Cancelling an INVITE cancels all its forks.
     pub fn hang_up(&mut self, id: LegId, options: HangupOptions) {
         let root = self.root(id);
         let is_dialing = self.leg(id).is_some_and(Leg::is_dialing);
@@ -424,7 +454,7 @@ impl SipCall {
         }
     }
 
-    /// Ends all legs without any message or event; see [`Leg::abandon`].
+    /// Ends all legs without any message or event; see `Leg::abandon`.
     pub fn abandon(&mut self) {
         self.legs_mut().for_each(Leg::abandon);
     }
@@ -503,7 +533,7 @@ impl SipCall {
     }
 
     /// Whether the call has ended and can be dropped, because all further retransmissions can be
-    /// answered without it; see [`Leg::can_be_dropped`].
+    /// answered without it; see `Leg::can_be_dropped`.
     #[must_use]
     pub fn can_be_dropped(&self) -> bool {
         !self.kept_open && self.all().all(|entry| entry.leg.can_be_dropped())
@@ -517,11 +547,11 @@ impl SipCall {
         }
     }
 
-    /// The latest [`Leg::refer_expiry`] of its legs.
+    /// The latest time at which the next REFER subscription of a leg expires.
     #[must_use]
     pub fn refer_expiry(&self) -> Option<Instant> {
         self.all()
-            .filter_map(|entry| entry.leg.refer_expiry())
+            .filter_map(|entry| entry.leg.subscriptions().refer_expiry())
             .max()
     }
 
@@ -535,8 +565,7 @@ impl SipCall {
     #[must_use]
     pub fn has_transaction(&self, request: &Message) -> bool {
         let key = server_key(request);
-        self.all()
-            .any(|entry| entry.leg.has_server_transaction(&key))
+        self.all().any(|entry| entry.leg.servers().has(&key))
     }
 
     /// The number of live transactions.
@@ -546,7 +575,7 @@ impl SipCall {
     }
 
     /// Whether a 2xx has been sent in a leg's initial transaction `key`, or `None` if no leg has
-    /// that transaction; see [`Leg::outcome_of`].
+    /// that transaction; see `Leg::outcome_of`.
     #[must_use]
     pub fn outcome_of(&self, key: &TransactionKey) -> Option<bool> {
         self.all().find_map(|entry| entry.leg.outcome_of(key))
@@ -555,7 +584,7 @@ impl SipCall {
     /// Whether a final response, 2xx or not, has been sent in the server transaction `key`.
     #[must_use]
     pub fn is_invite_answered(&self, key: &TransactionKey) -> bool {
-        self.all().any(|entry| entry.leg.is_invite_answered(key))
+        self.all().any(|entry| entry.leg.servers().is_answered(key))
     }
 
     /// The key of the first leg's initial INVITE or SUBSCRIBE server transaction, while it lives.

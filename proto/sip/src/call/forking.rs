@@ -12,7 +12,7 @@
 
 use super::{LegEntry, ResponseDisposition, SipCall, dialog_hash};
 use crate::effect::{EndCause, LegId};
-use crate::leg::Leg;
+use crate::leg::{DialState, Leg};
 use crate::message::Message;
 use crate::method::Method;
 use callring_base::flow::Flow;
@@ -29,7 +29,7 @@ enum DialSelection {
 impl LegEntry {
     /// Whether this leg is `root` or one of its forks, and sent its initial INVITE with `branch`.
     fn is_fork_of(&self, root: LegId, branch: &str) -> bool {
-        self.root == root && self.leg.dialled_with(branch)
+        self.root == root && self.leg.clients().has_initial_invite_with(branch)
     }
 }
 
@@ -49,7 +49,9 @@ impl SipCall {
         }
 
         let branch = response.branch().unwrap_or_default();
-        let sender = self.all().find(|entry| entry.leg.dialled_with(branch));
+        let sender = self
+            .all()
+            .find(|entry| entry.leg.clients().has_initial_invite_with(branch));
         let disposition = match sender.map(|entry| entry.root) {
             Some(root) if *response.method() == Method::Invite => {
                 self.on_invite_response(root, branch, response, now)
@@ -65,7 +67,7 @@ impl SipCall {
     fn on_other_response(&mut self, response: &Message, now: Instant) -> ResponseDisposition {
         let receiver = self
             .all_mut()
-            .find(|entry| entry.leg.matches_response(response));
+            .find(|entry| entry.leg.clients().matches(response));
         if let Some(entry) = receiver {
             entry.leg.on_response(response, now);
             return ResponseDisposition::Taken;
@@ -92,7 +94,8 @@ impl SipCall {
         }
 
         // A late response from a server that we have already failed over from.
-        if is_for_invite && !accepts_invite(response) && same_call_id().any(Leg::has_failed_over) {
+        let has_failed_over = |leg: &Leg| leg.dial_state().is_some_and(DialState::has_failed_over);
+        if is_for_invite && !accepts_invite(response) && same_call_id().any(has_failed_over) {
             return ResponseDisposition::Late;
         }
 
@@ -242,7 +245,7 @@ impl SipCall {
     }
 
     /// Resumes the pending initial INVITEs of all legs after this member has taken the call over;
-    /// see [`Leg::adopt_dial`]. The closure returns a replacement flow for a leg whose responses
+    /// see `Leg::adopt_dial`. The closure returns a replacement flow for a leg whose responses
     /// can no longer arrive. That leg's INVITE is cancelled over the replacement.
     pub fn adopt_dials(&mut self, flow: impl Fn(&Leg) -> Option<Flow>) {
         self.adopt_selected(flow, DialSelection::All);
@@ -255,7 +258,7 @@ impl SipCall {
         self.adopt_selected(flow, DialSelection::WithReplacementFlow);
     }
 
-    /// Calls [`Leg::adopt_dial`] on the selected legs. If that ends a leg as rejected, its later
+    /// Calls `Leg::adopt_dial` on the selected legs. If that ends a leg as rejected, its later
     /// forks end too.
     fn adopt_selected(&mut self, flow: impl Fn(&Leg) -> Option<Flow>, selection: DialSelection) {
         let mut rejected_roots = Vec::new();

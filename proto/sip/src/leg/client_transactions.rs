@@ -9,12 +9,15 @@
 //! *owner*, the member that ran it. The methods change only the list and the outbox. They return
 //! outcomes for the leg to interpret.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use super::client_transaction::{AckState, ClientTx, InviteState, RequestPurpose, StoredAck};
 use super::outbox::Outbox;
 use crate::dialog::has_sdp;
-use crate::effect::{Class, ClientRequestId, EndCause, OutgoingKind};
+use crate::digest::{ChallengeOutcome, Login};
+use crate::effect::{Class, ClientRequestId, EndCause, Outgoing, OutgoingKind};
 use crate::message::Message;
 use crate::method::Method;
 use crate::transaction::Action;
@@ -26,7 +29,7 @@ use callring_base::time::Instant;
 
 /// A leg's client transactions, in order of creation.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ClientTransactions {
+pub struct ClientTransactions {
     list: Vec<ClientTx>,
     /// The last request ID assigned.
     last_id: u32,
@@ -84,7 +87,8 @@ impl ClientTransactions {
     }
 
     /// Whether `response` belongs to one of the transactions.
-    pub(super) fn matches(&self, response: &Message) -> bool {
+    #[must_use]
+    pub fn matches(&self, response: &Message) -> bool {
         let branch = response.branch().unwrap_or_default();
         let key = ClientKey::new(branch, response.method().as_str());
         let is_success = matches!(response.status(), Some(200..=299));
@@ -120,17 +124,25 @@ impl ClientTransactions {
     }
 
     /// Whether the initial INVITE has this branch.
-    pub(super) fn has_initial_invite_with(&self, branch: &str) -> bool {
+    pub(crate) fn has_initial_invite_with(&self, branch: &str) -> bool {
         let key = ClientKey::new(branch, "INVITE");
         self.iter()
             .any(|client| client.is_initial_invite() && client.key == key)
     }
 
     /// The flow of the pending initial INVITE, if `response` belongs to it.
-    pub(super) fn initial_invite_flow_of(&self, response: &Message) -> Option<&Flow> {
+    #[must_use]
+    pub fn initial_invite_flow_of(&self, response: &Message) -> Option<&Flow> {
         let key = ClientKey::new(response.branch()?, response.method().as_str());
         let invite = self.unanswered_initial_invite()?;
         (invite.key == key).then_some(&invite.flow)
+    }
+
+    /// The Via transport and sent-by of the pending initial INVITE, which is where its responses
+    /// go.
+    #[must_use]
+    pub fn response_address(&self) -> Option<(String, String)> {
+        self.unanswered_initial_invite()?.response_address()
     }
 
     /// The flows of the requests whose final response is awaited.
@@ -157,6 +169,18 @@ impl ClientTransactions {
     pub(super) fn has_open(&self, method: &Method) -> bool {
         self.iter()
             .any(|client| client.method == *method && client.is_open())
+    }
+
+    /// Whether our BYE has had no final response yet.
+    #[must_use]
+    pub fn has_open_bye(&self) -> bool {
+        self.has_open(&Method::Bye)
+    }
+
+    /// Whether an in-dialog request is being retransmitted over UDP without any response.
+    #[must_use]
+    pub fn is_retransmitting(&self) -> bool {
+        self.iter().any(ClientTx::lacks_udp_response)
     }
 
     /// Whether a target or session refresh is pending.
@@ -264,6 +288,17 @@ impl ClientTransactions {
         })
     }
 
+    /// Processes the challenge in a 401 or 407, before the leg gets that response. `login` returns
+    /// our credentials for the request's flow. Returns `None` if there are none or the request
+    /// already has a final response.
+    pub(crate) fn on_challenge(
+        &mut self,
+        rejection: &Message,
+        login: &dyn Fn(&Flow) -> Option<Arc<Login>>,
+    ) -> Option<ChallengeOutcome> {
+        self.pending_for(rejection)?.on_challenge(rejection, login)
+    }
+
     /// Retransmits what is due and returns the requests that timed out. A request that may wait for
     /// a replacement of the connection `lost_flow` is restarted instead.
     pub(super) fn on_timeout(
@@ -323,14 +358,15 @@ impl ClientTransactions {
     }
 
     /// Moves a queued in-dialog request from UDP to the connection that `select` returns for its
-    /// flow and size, if any.
-    pub(super) fn move_to_tcp(
+    /// flow and size, if any. It returns to UDP if the connection fails (RFC 3261 18.1.1).
+    pub fn move_to_tcp(
         &mut self,
-        id: ClientRequestId,
+        queued: &Outgoing,
         select: &dyn Fn(&Flow, usize) -> Option<Flow>,
     ) {
         // A CANCEL must use the transport of its INVITE (RFC 3261 9.1).
-        if let Some(client) = self.find_mut(id)
+        if let OutgoingKind::Request(id) = queued.kind
+            && let Some(client) = self.find_mut(id)
             && !matches!(
                 client.purpose,
                 RequestPurpose::Dial | RequestPurpose::Cancel
@@ -371,7 +407,7 @@ impl ClientTransactions {
     }
 
     /// Clears the undelivered flags, because further retransmissions may reach the peer.
-    pub(super) fn clear_undelivered(&mut self) {
+    pub fn clear_undelivered(&mut self) {
         for client in &mut self.list {
             client.undelivered = false;
         }
@@ -387,7 +423,7 @@ impl ClientTransactions {
 
     /// Records that `request` could not leave this member. Only a non-idempotent request needs
     /// this: it may be re-sent on another connection only if the peer cannot have received it.
-    pub(super) fn on_unsent(&mut self, request: &Bytes) {
+    pub fn on_unsent(&mut self, request: &Bytes) {
         let branch = self
             .iter()
             .find(|client| client.is_non_idempotent() && client.request == *request)
@@ -453,6 +489,12 @@ impl ClientTransactions {
     /// Removes the requests with this method whose final response is awaited.
     pub(super) fn remove_open(&mut self, method: &Method) {
         self.remove_if(|client| client.method == *method && client.is_open());
+    }
+
+    /// Stops retransmitting our BYE. Another cluster member that also ran the call, as during a
+    /// network partition, has already used its CSeq number.
+    pub fn remove_bye(&mut self) {
+        self.remove_if(|client| client.method == Method::Bye);
     }
 
     /// Removes all transactions but re-INVITEs.

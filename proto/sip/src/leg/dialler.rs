@@ -47,7 +47,7 @@ enum CancelState<T> {
 /// The state of an initial INVITE beyond its transaction. `T` is [`Instant`] in memory and
 /// [`Remaining`] in a record.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(super) struct DialState<T = Instant> {
+pub struct DialState<T = Instant> {
     /// The INVITE's Request-URI and Route values, from which each fork and retry starts.
     target: String,
     routes: Vec<String>,
@@ -73,7 +73,7 @@ pub(super) struct DialState<T = Instant> {
     has_alternative: bool,
     /// See [`Dial::is_emergency`]. Not replicated.
     #[serde(skip)]
-    pub(super) is_emergency: bool,
+    is_emergency: bool,
     /// Whether the INVITE goes to a registered binding. Not replicated.
     #[serde(skip)]
     is_to_binding: bool,
@@ -138,6 +138,12 @@ impl DialState {
         self.max_forwards
     }
 
+    /// Whether the INVITE is that of an emergency call.
+    #[must_use]
+    pub fn is_emergency(&self) -> bool {
+        self.is_emergency
+    }
+
     /// Whether a 2xx has arrived.
     pub(super) fn is_answered(&self) -> bool {
         self.answered
@@ -153,7 +159,8 @@ impl DialState {
     }
 
     /// The host of the INVITE's next hop.
-    pub(super) fn host(&self) -> Option<String> {
+    #[must_use]
+    pub fn host(&self) -> Option<String> {
         Some(Uri::parse(&self.next_hop()).ok()?.host.as_str().to_owned())
     }
 
@@ -310,7 +317,9 @@ impl DialState {
         self.unsent.is_some()
     }
 
-    pub(super) fn needs_new_cseq(&self) -> bool {
+    /// Whether the unsent INVITE needs a new CSeq number.
+    #[must_use]
+    pub fn needs_new_cseq(&self) -> bool {
         self.unsent
             .as_ref()
             .is_some_and(|unsent| unsent.request.fixed_cseq().is_none())
@@ -357,7 +366,8 @@ impl DialState {
     }
 
     /// The current target, if the next hop was resolved.
-    pub(super) fn target(&self) -> Option<Target> {
+    #[must_use]
+    pub fn target(&self) -> Option<Target> {
         self.targets()?.target()
     }
 
@@ -367,14 +377,14 @@ impl DialState {
     }
 
     /// See [`TargetSet::try_tcp_first`].
-    pub(super) fn try_tcp_first(&mut self) -> bool {
+    pub fn try_tcp_first(&mut self) -> bool {
         self.target_set
             .as_mut()
             .is_some_and(TargetSet::try_tcp_first)
     }
 
     /// Whether the INVITE has moved on from its first target.
-    pub(super) fn has_failed_over(&self) -> bool {
+    pub(crate) fn has_failed_over(&self) -> bool {
         self.targets().is_some_and(TargetSet::has_advanced)
     }
 

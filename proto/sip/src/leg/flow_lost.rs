@@ -51,7 +51,7 @@ struct FlowLost {
 
 /// Tracks the loss of the peer's connection. `lost` is `None` while no connection is lost.
 #[derive(Clone, Debug, Default)]
-pub(super) struct FlowRecovery {
+pub struct FlowRecovery {
     lost: Option<Box<FlowLost>>,
 }
 
@@ -99,8 +99,9 @@ impl FlowRecovery {
         self.lost.as_ref().is_some_and(|lost| lost.is_presumed)
     }
 
-    /// Waits another second for an unanswered caller whose time has run out.
-    pub(super) fn extend_wait(&mut self, now: Instant) {
+    /// Waits another second for an unanswered caller whose time to reconnect has run out. Otherwise
+    /// the loss of its connection would now count as a CANCEL.
+    pub fn extend_wait(&mut self, now: Instant) {
         if let Some(lost) = self
             .lost
             .as_mut()
@@ -111,7 +112,8 @@ impl FlowRecovery {
     }
 
     /// How long the connection has been known to be lost; zero if it is not.
-    pub(super) fn lost_for(&self, now: Instant) -> Duration {
+    #[must_use]
+    pub fn lost_for(&self, now: Instant) -> Duration {
         self.lost
             .as_ref()
             .map_or(Duration::ZERO, |lost| now.since(lost.since))
@@ -170,7 +172,9 @@ impl FlowRecovery {
         }
     }
 
-    pub(super) fn outbound(&self) -> Option<&Flow> {
+    /// The outbound connection that replaces the lost one, if any.
+    #[must_use]
+    pub fn outbound(&self) -> Option<&Flow> {
         self.lost.as_ref()?.outbound.as_ref()
     }
 }

@@ -54,12 +54,9 @@ mod uas;
 
 use self::auth_retry::{AuthRetries, without_challenge};
 use self::client_transaction::{ClientOutcome, RequestPurpose};
-use self::client_transactions::ClientTransactions;
 use self::dial::DEFAULT_MAX_FORWARDS;
-use self::dialler::{DialState, Dialler};
-use self::flow_lost::FlowRecovery;
+use self::dialler::Dialler;
 use self::lifecycle::{ActiveState, Lifecycle};
-use self::notify::Subscriptions;
 use self::offers::HeldAnswer;
 use self::outbox::Outbox;
 use self::provisional::Provisionals;
@@ -67,7 +64,6 @@ use self::refresh::RefreshOutcome;
 use self::remote_target_dns::TargetLookup;
 use self::respond::Responder;
 use self::responses::{AckTiming, ResponseHandler};
-use self::server_transactions::ServerTransactions;
 use self::uac::{RequestWriter, as_body};
 use self::uas::{Handled, RequestHandler};
 use crate::dialog::offer::Negotiation;
@@ -84,11 +80,16 @@ use callring_base::time::Instant;
 
 pub use crate::capabilities::{ALLOW, EVENTS, SUPPORTED, SUPPORTED_VALUE, package};
 pub use client_transaction::branch_hash;
+pub use client_transactions::ClientTransactions;
 pub use dial::Dial;
-pub use dialler::PendingInviteSnapshot;
+pub use dialler::{DialState, PendingInviteSnapshot};
 pub use error::CallError;
+pub use flow_lost::FlowRecovery;
+pub use methods::OwedRequest;
+pub use notify::Subscriptions;
+pub use refresh::Refresher;
 pub use reply::{Reliability, Reply};
-pub use server_transactions::{reply_flow, server_key};
+pub use server_transactions::{ServerTransactions, reply_flow, server_key};
 pub use snapshot::{LegSnapshot, LegSnapshotExt};
 pub use teardown::HangupOptions;
 pub use uac::{Egress, PendingRequest};
@@ -171,7 +172,7 @@ impl Leg {
     ///
     /// # Errors
     /// [`CallError::Write`] if the INVITE cannot be built.
-    pub fn outgoing(
+    pub(crate) fn outgoing(
         dial: &Dial,
         call_id_and_tag: [&str; 2],
         egress: Egress,
@@ -187,12 +188,12 @@ impl Leg {
         Ok(leg)
     }
 
-    /// Like [`Leg::outgoing`], but the INVITE waits until [`Leg::set_targets`] supplies the
+    /// Like `Leg::outgoing`, but the INVITE waits until [`Leg::set_targets`] supplies the
     /// resolved targets. `flow` is the flow of the party that requested the leg.
     ///
     /// # Errors
     /// [`CallError::Write`] if the target is invalid.
-    pub fn outgoing_unresolved(
+    pub(crate) fn outgoing_unresolved(
         dial: &Dial,
         call_id_and_tag: [&str; 2],
         flow: &Flow,
@@ -229,8 +230,7 @@ impl Leg {
     /// Creates a leg for another dialog of the same INVITE, in the state before any response. A
     /// forked INVITE may create several dialogs (RFC 3261 12.1.2), and each gets its own client
     /// transaction under the same branch. `SipCall` matches responses to forks.
-    #[must_use]
-    pub fn fork(&self) -> Self {
+    pub(crate) fn fork(&self) -> Self {
         let dialing = self.dialing.as_ref().map(DialState::fork);
         let mut fork = Self::new(self.dialog.clone(), dialing);
         fork.clients = self.clients.fork();
@@ -406,7 +406,7 @@ impl Leg {
     }
 
     /// Returns and clears the flag that marks the leg's snapshot as out of date.
-    pub fn take_changed(&mut self) -> bool {
+    pub(crate) fn take_changed(&mut self) -> bool {
         self.out.take_changed()
     }
 

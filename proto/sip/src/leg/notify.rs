@@ -37,7 +37,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A leg's subscriptions, and when its next NOTIFY may be sent.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Subscriptions {
+pub struct Subscriptions {
     /// Set if a SUBSCRIBE created the leg. It is boxed because most legs have none.
     standalone: Option<Box<Notifier>>,
     /// The subscriptions that REFERs have created in the dialog.
@@ -47,7 +47,7 @@ pub(super) struct Subscriptions {
     /// The number of consecutive transient failures.
     transient_failures: u8,
     /// Whether the application receives NOTIFY and SUBSCRIBE of packages other than `refer`; see
-    /// [`super::Leg::forward_events`]. Not replicated.
+    /// [`Self::forward_events`]. Not replicated.
     forwards_events: bool,
 }
 
@@ -106,7 +106,7 @@ impl Subscriptions {
     }
 
     /// When the next REFER subscription expires.
-    pub(super) fn refer_expiry(&self) -> Option<Instant> {
+    pub(crate) fn refer_expiry(&self) -> Option<Instant> {
         self.referrals.next_deadline()
     }
 
@@ -141,7 +141,9 @@ impl Subscriptions {
 
     // ---- commands ----
 
-    pub(super) fn forward_events(&mut self) {
+    /// Makes the leg report every NOTIFY and SUBSCRIBE of a package other than `refer` instead of
+    /// rejecting it, and a REFER's NOTIFYs even after the leg has ended. A snapshot omits this.
+    pub fn forward_events(&mut self) {
         self.forwards_events = true;
     }
 

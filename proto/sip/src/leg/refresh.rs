@@ -87,7 +87,7 @@ impl Refresh {
 
 /// A leg's next refresh and its session timer.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Refresher {
+pub struct Refresher {
     /// The scheduled refresh. Not replicated: a new owner schedules its own.
     refresh: Option<Refresh>,
     session: SessionTimerState,
@@ -162,7 +162,8 @@ impl Refresher {
     }
 
     /// Whether our session refresh is overdue, as after a period in which no member ran the call.
-    pub(super) fn is_overdue(&self, now: Instant) -> bool {
+    #[must_use]
+    pub fn is_overdue(&self, now: Instant) -> bool {
         let at = self.session.timer().and_then(|timer| timer.refresh_at());
         at.is_some_and(|at| at <= now)
     }

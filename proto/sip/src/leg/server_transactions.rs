@@ -80,7 +80,7 @@ enum MachineSnapshot {
 
 /// A leg's server transactions, in order of arrival.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ServerTransactions {
+pub struct ServerTransactions {
     list: Vec<ServerTx>,
     /// The last request ID assigned. It survives a takeover.
     last_id: u32,
@@ -150,7 +150,9 @@ impl ServerTransactions {
         self.list.iter().find(|server| server.key == *key)
     }
 
-    pub(super) fn has(&self, key: &TransactionKey) -> bool {
+    /// Whether the transaction `key` exists.
+    #[must_use]
+    pub fn has(&self, key: &TransactionKey) -> bool {
         self.find(key).is_some()
     }
 
@@ -165,7 +167,7 @@ impl ServerTransactions {
     }
 
     /// Whether a final response has been released.
-    pub(super) fn is_answered(&self, key: &TransactionKey) -> bool {
+    pub(crate) fn is_answered(&self, key: &TransactionKey) -> bool {
         self.find(key).is_some_and(|server| match &server.machine {
             ServerMachine::Invite(machine) => machine.is_answered(),
             ServerMachine::NonInvite(machine) => machine.is_answered(),

@@ -143,8 +143,11 @@ fn cancelled_reinvite_leaves_leg_established() {
 fn ended_subscription_does_not_expire() {
     let now = Instant::START;
     let mut leg = accepted("SUBSCRIBE", "Event: presence\r\nExpires: 60\r\n");
-    assert!(leg.owes_notify(now));
-    assert_eq!(leg.send_notify(egress("notify"), now), Ok(()));
+    assert!(leg.owes(OwedRequest::Notify, now));
+    assert_eq!(
+        leg.send_owed(OwedRequest::Notify, egress("notify"), now),
+        Ok(())
+    );
     let notify = sent(&mut leg, now).remove(0);
     respond(&mut leg, &notify, 481, now);
     assert_eq!(leg.ended(), Some(EndCause::Lost));
@@ -163,8 +166,11 @@ fn each_2xx_needs_its_own_ack() {
     let mut leg = accepted("INVITE", "Allow: INVITE, ACK, BYE, UPDATE\r\n");
     leg.on_moved(&flow());
     leg.plan_refresh(now);
-    assert!(leg.owes_refresh(now));
-    assert_eq!(leg.send_refresh(egress("update"), now), Ok(()));
+    assert!(leg.owes(OwedRequest::Refresh, now));
+    assert_eq!(
+        leg.send_owed(OwedRequest::Refresh, egress("update"), now),
+        Ok(())
+    );
     let update = sent(&mut leg, now).remove(0);
     respond(&mut leg, &update, 200, now);
     let mut pass = |leg: &mut Leg| {
@@ -230,7 +236,10 @@ fn refresh_at_the_gate_is_dropped_when_the_peer_hangs_up() {
     let mut leg = accepted("INVITE", "Allow: INVITE, ACK, BYE, UPDATE\r\n");
     leg.on_request(request("ACK", 1, ";tag=us", ""), &flow(), now);
     leg.plan_refresh(now);
-    assert_eq!(leg.send_refresh(egress("update"), now), Ok(()));
+    assert_eq!(
+        leg.send_owed(OwedRequest::Refresh, egress("update"), now),
+        Ok(())
+    );
 
     leg.on_request(request("BYE", 2, ";tag=us", ""), &flow(), now);
     let statuses = Vec::from_iter(sent(&mut leg, now).iter().map(Message::status));
@@ -270,7 +279,10 @@ fn referred_in_both_directions() -> (Leg, u32) {
 
 /// Sends the NOTIFY that is due, and returns it.
 fn sent_notify(leg: &mut Leg, branch: &str) -> Message {
-    assert_eq!(leg.send_notify(egress(branch), Instant::START), Ok(()));
+    assert_eq!(
+        leg.send_owed(OwedRequest::Notify, egress(branch), Instant::START),
+        Ok(())
+    );
     sent(leg, Instant::START).remove(0)
 }
 
@@ -282,7 +294,10 @@ fn rejected_notify_ends_only_its_own_subscription() {
     respond(&mut leg, &notify, 481, now);
 
     leg.notify(id, "SIP/2.0 180 Ringing", false);
-    assert!(!leg.owes_notify(now), "the peer's subscription has ended");
+    assert!(
+        !leg.owes(OwedRequest::Notify, now),
+        "the peer's subscription has ended"
+    );
 
     let fields = format!("Event: refer;id={id}\r\nSubscription-State: active\r\n");
     leg.on_request(request("NOTIFY", id + 1, ";tag=us", &fields), &flow(), now);
@@ -300,7 +315,7 @@ fn notify_of_an_ended_subscription_is_not_retried() {
 
     respond(&mut leg, &trying, 481, now);
     respond(&mut leg, &ringing, 491, now);
-    assert!(!leg.owes_notify(now + Duration::from_secs(2)));
+    assert!(!leg.owes(OwedRequest::Notify, now + Duration::from_secs(2)));
 }
 
 #[test]
@@ -316,6 +331,10 @@ fn refer_sub_in_a_response_may_have_any_case_and_parameters() {
         let response = Message::parse(response.build().unwrap()).unwrap();
         leg.on_response(&response, Instant::START);
 
-        assert_eq!(leg.refer_expiry().is_some(), is_subscribed, "{value}");
+        assert_eq!(
+            leg.subscriptions().refer_expiry().is_some(),
+            is_subscribed,
+            "{value}"
+        );
     }
 }

@@ -161,13 +161,13 @@ impl Bindings {
         let mut after = self.clone();
         let is_lost = |flow: &Flow| self.has_lost(flow) || is_lost(flow);
         let applied = match order {
-            RegisterOrder::Next => after.apply(&register, flow, &policy, is_lost),
+            RegisterOrder::Next => after.update_contacts(&register, flow, &policy, is_lost),
             RegisterOrder::Retransmission => Ok(BindingChange::None),
             // The user agent has restarted its CSeq numbers, so it gets a new entry with the next
             // ID. Within the old entry, a merge would prefer the higher CSeq of any stale replica.
             RegisterOrder::Restart if policy.proven => {
                 register.id = register.id.wrapping_add(1);
-                after.apply(&register, flow, &policy, is_lost)
+                after.update_contacts(&register, flow, &policy, is_lost)
             }
             RegisterOrder::Restart | RegisterOrder::Delayed => {
                 // Retry-After is 64*T1, after which a lower CSeq no longer counts as delayed.
@@ -294,7 +294,7 @@ impl Bindings {
     }
 
     /// Applies a REGISTER to the bindings (RFC 3261 10.3 steps 6 and 7).
-    fn apply(
+    fn update_contacts(
         &mut self,
         register: &RegisterRequest,
         flow: &Flow,

@@ -67,7 +67,7 @@ impl DnsAnswer {
         let Reply::Answer {
             answer,
             additional,
-            negative_ttl: negative_ttl,
+            negative_ttl,
         } = reply
         else {
             return None;

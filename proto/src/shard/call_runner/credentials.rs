@@ -40,7 +40,7 @@ impl CallRunner<'_> {
         // The login for the address with which the leg was set up.
         let leg = call
             .sip
-            .find(|leg| leg.matches_response(response))
+            .find(|leg| leg.clients().matches(response))
             .and_then(|id| call.sip.leg(id));
         let setup_login = leg.and_then(|leg| {
             let login = apps.login(source_at(&leg.dialog().flow));

@@ -290,8 +290,8 @@ pub(crate) fn note_overload(
     now: Instant,
 ) {
     let address = sip.legs().find_map(|(_, leg)| {
-        let address = leg.dial_flow_of(response)?.remote;
-        let peer = cx.flows(None).peer_at(&leg.next_hop_host()?, address);
+        let address = leg.clients().initial_invite_flow_of(response)?.remote;
+        let peer = cx.flows(None).peer_at(&leg.dial_state()?.host()?, address);
         peer.map(|_| address)
     });
     if let (Some(address), Some(wait)) = (address, retry_after(response)) {

@@ -7,7 +7,6 @@
 //! messages and tasks that must pass through the gate (SIP.md S5). [`CallRunner::emit`] sends a
 //! message that the gate has released.
 
-mod after_takeover;
 mod app_events;
 mod call_end;
 mod credentials;
@@ -20,7 +19,6 @@ mod server_probe;
 
 use bytes::Bytes;
 
-pub(crate) use self::after_takeover::PendingLeg;
 use self::dial::Dialer;
 pub(crate) use self::dial::{FlowSelection, apply_peer_rules, note_overload};
 pub(crate) use self::in_dialog_auth::{InDialogAuth, SenderCheck};
@@ -35,6 +33,7 @@ use callring_base::flow::Flow;
 use callring_base::ids::CallId;
 use callring_base::limits::{PEERS_PER_CALL_MAX, T1_X64};
 use callring_base::time::{Duration, Instant, micros};
+use callring_sip::call::PendingLeg;
 use callring_sip::effect::{Class, Effect, Event as SipEvent, LegId, Outgoing};
 use callring_sip::leg::Leg;
 use callring_sip::message::Message;
@@ -263,7 +262,7 @@ impl CallRunner<'_> {
                 if self.cx.flows(self.key).is_connection_unusable(&flow)
                     && let Some(leg) = self.call.sip.leg_mut(id)
                 {
-                    leg.on_unsent(&bytes);
+                    leg.clients_mut().on_unsent(&bytes);
                 }
                 self.send(id, flow, bytes, now);
             }

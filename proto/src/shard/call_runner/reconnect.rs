@@ -60,7 +60,7 @@ impl FlowRepair<'_> {
             return self.sip.on_request(request, flow, now);
         };
 
-        let downtime = leg.disconnected_for(now);
+        let downtime = leg.recovery().lost_for(now);
         let is_refresh = leg.dialog().matches(&request) && is_session_refresh(request.method());
         let refresh = is_refresh.then(|| request.clone());
         self.sip.on_request(request, flow, now);
@@ -79,17 +79,14 @@ impl FlowRepair<'_> {
     /// Prepares for a response on a connection, which its UA may have opened to send it (RFC 3261
     /// 18.2.2).
     pub(crate) fn on_stream_response(&mut self, response: &Message, flow: &Flow, now: Instant) {
-        let branch = response.branch().unwrap_or_default();
-        for leg in self.sip.legs_mut().filter(|leg| leg.dialled_with(branch)) {
-            leg.adopt_response_flow(flow);
-        }
+        self.sip.adopt_response_flow(response, flow);
 
         if self.sip.find(|leg| leg.has_hung_up(response)).is_some() {
             self.cx.stats.missed_hangups += 1;
         }
 
         let has_other_flow =
-            |leg: &Leg| leg.dialog().flow != *flow && leg.matches_response(response);
+            |leg: &Leg| leg.dialog().flow != *flow && leg.clients().matches(response);
         if let Some(id) = self.sip.find(has_other_flow) {
             self.adopt_connection(id, response, flow, now);
         }
@@ -115,18 +112,15 @@ impl FlowRepair<'_> {
         if needs_connection && dialog_flow.id() != flow.id() && is_same_ua() {
             self.cx
                 .stats
-                .count_reconnect("request", leg.disconnected_for(now));
+                .count_reconnect("request", leg.recovery().lost_for(now));
             leg.adopt_connection(flow, message, now);
         }
     }
 
     /// Starts DNS lookups for alternatives to servers that do not respond.
     pub(super) fn resolve_alternatives(&mut self, now: Instant) {
-        while let Some(id) = self.sip.find(Leg::is_unresponsive) {
-            let leg = self.sip.leg_mut(id);
-            if let Some(hop) = leg.and_then(Leg::take_unresponsive_hop) {
-                self.cx.dns.begin_next_hop(self.key, id, &hop, now);
-            }
+        for (id, hop) in self.sip.take_unresponsive_hops() {
+            self.cx.dns.begin_next_hop(self.key, id, &hop, now);
         }
     }
 
@@ -236,14 +230,8 @@ impl FlowRepair<'_> {
 
     /// Resolves the next hops that callees have just given as host names.
     pub(super) fn resolve_next_hops(&mut self, now: Instant) {
-        while let Some(id) = self.sip.find(|leg| leg.next_hop_to_resolve().is_some()) {
-            let Some(leg) = self.sip.leg_mut(id) else {
-                return;
-            };
-            if let Some(hop) = leg.next_hop_to_resolve() {
-                leg.start_next_hop_lookup();
-                self.cx.dns.begin_next_hop(self.key, id, &hop, now);
-            }
+        for (id, hop) in self.sip.take_hops_to_resolve() {
+            self.cx.dns.begin_next_hop(self.key, id, &hop, now);
         }
     }
 
@@ -334,12 +322,7 @@ impl FlowRepair<'_> {
     /// elsewhere before that member is declared down.
     pub(crate) fn detect_lost_flows(&mut self, now: Instant) {
         for leg in self.sip.legs_mut() {
-            let connections = leg.connections().into_iter();
-            for flow in connections.filter(|flow| self.cx.node.is_connection_lost(flow)) {
-                if let Some(lost) = flow.id() {
-                    leg.presume_flow_lost(lost, now);
-                }
-            }
+            leg.presume_flows_lost(|flow| self.cx.node.is_connection_lost(flow), now);
             let flow = &leg.dialog().flow;
             if leg.is_disconnected() && !self.cx.flows(self.key).is_connection_unusable(flow) {
                 leg.revoke_presumed_loss(now);
@@ -348,7 +331,7 @@ impl FlowRepair<'_> {
 
         if self.may_ring_on_other_side() {
             for leg in self.sip.legs_mut() {
-                leg.extend_caller_wait(now);
+                leg.recovery_mut().extend_wait(now);
             }
         }
 
@@ -365,7 +348,7 @@ impl FlowRepair<'_> {
             if is_silent {
                 self.watch_registration(id, now);
             } else if let Some(leg) = self.sip.leg_mut(id) {
-                leg.on_flow_reachable();
+                leg.clients_mut().clear_undelivered();
             }
         }
     }
@@ -429,7 +412,7 @@ impl FlowRepair<'_> {
             // time to return first (FLOWS.md F4.5).
             let wait = self.cx.apps.flow_wait_time();
             let has_wait_expired = |leg: &Leg| {
-                leg.is_disconnected() && !leg.is_dialing() && leg.disconnected_for(now) >= wait
+                leg.is_disconnected() && !leg.is_dialing() && leg.recovery().lost_for(now) >= wait
             };
             let matches = |leg: &Leg| {
                 let flow = &leg.dialog().flow;
@@ -449,7 +432,7 @@ impl FlowRepair<'_> {
                 };
                 self.cx
                     .stats
-                    .count_reconnect("register", leg.disconnected_for(now));
+                    .count_reconnect("register", leg.recovery().lost_for(now));
                 leg.move_to_registered_flow(&out_flow, now);
                 moved_legs.push(id);
             }

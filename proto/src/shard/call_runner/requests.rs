@@ -9,18 +9,17 @@
 
 use std::net::SocketAddr;
 
-use super::after_takeover::PendingLeg;
 use crate::io::Step;
 use crate::shard::call_state::DeferredRequest;
 use crate::shard::context::ShardContext;
 use callring_app::{InDialogRequest, PeerRules};
 use callring_base::ids::CallId;
 use callring_base::time::{Duration, Instant};
-use callring_sip::call::SipCall;
+use callring_sip::call::{PendingLeg, SipCall};
 use callring_sip::dialog::body::find_sdp;
 use callring_sip::dialog::next_hop;
 use callring_sip::effect::{EndCause, LegId, Outgoing};
-use callring_sip::leg::{CallError, Egress, Leg};
+use callring_sip::leg::{CallError, DialState, Egress, Leg, OwedRequest};
 use callring_sip::method::Method;
 
 /// The retry delay for a request whose CSeq number is not leased yet.
@@ -64,27 +63,24 @@ impl RequestSender<'_> {
             || self.send_invite(now)
     }
 
-    /// Returns the oldest leg that `owes` a request, if the lease allows it. Otherwise applies
-    /// `delay` to that leg.
-    fn next_sendable(
-        &mut self,
-        owes: impl Fn(&Leg) -> bool,
-        delay: impl FnOnce(&mut Leg),
-    ) -> Option<LegId> {
-        let id = self.sip.find(owes)?;
+    /// Returns the oldest leg that owes this request, if the lease allows it. Otherwise postpones
+    /// the request.
+    #[inline]
+    fn next_sendable(&mut self, request: OwedRequest, now: Instant) -> Option<LegId> {
+        let id = self.sip.find(|leg| leg.owes(request, now))?;
         if self.lease_allows(id) {
             return Some(id);
         }
 
         if let Some(leg) = self.sip.leg_mut(id) {
-            delay(leg);
+            leg.delay_owed(request, now + LEASE_WAIT);
         }
         None
     }
 
     /// Resends a challenged request with credentials. It precedes other requests.
     fn send_auth_retry(&mut self, now: Instant) -> bool {
-        let Some(id) = self.sip.find(|leg| leg.owes_auth_retry(now)) else {
+        let Some(id) = self.sip.find(|leg| leg.owes(OwedRequest::AuthRetry, now)) else {
             return false;
         };
 
@@ -93,7 +89,7 @@ impl RequestSender<'_> {
         let is_bye = self.sip.leg(id).is_some_and(ended);
         if !is_bye && !self.lease_allows(id) {
             if let Some(leg) = self.sip.leg_mut(id) {
-                leg.delay_auth_retry(now + LEASE_WAIT);
+                leg.delay_owed(OwedRequest::AuthRetry, now + LEASE_WAIT);
             }
             return false;
         }
@@ -101,7 +97,10 @@ impl RequestSender<'_> {
         let Some(egress) = self.invite_egress(id) else {
             return false;
         };
-        let sent = self.sip.leg_mut(id).map(|leg| leg.send_auth_retry(egress));
+        let sent = self
+            .sip
+            .leg_mut(id)
+            .map(|leg| leg.send_owed(OwedRequest::AuthRetry, egress, now));
         if let Some(Err(error)) = sent {
             let key = self.key;
             tracing::warn!(?key, %error, "cannot resend a request with credentials");
@@ -110,13 +109,15 @@ impl RequestSender<'_> {
     }
 
     fn send_prack(&mut self, now: Instant) -> bool {
-        let later = now + LEASE_WAIT;
-        let next = self.next_sendable(|leg| leg.owes_prack(now), |leg| leg.delay_prack(later));
+        let next = self.next_sendable(OwedRequest::Prack, now);
         let Some((id, egress)) = next.and_then(|id| Some((id, self.egress(id)?))) else {
             return false;
         };
 
-        let sent = self.sip.leg_mut(id).map(|leg| leg.send_prack(egress));
+        let sent = self
+            .sip
+            .leg_mut(id)
+            .map(|leg| leg.send_owed(OwedRequest::Prack, egress, now));
         if let Some(Err(error)) = sent {
             tracing::warn!(
                 key = ?self.key,
@@ -128,14 +129,13 @@ impl RequestSender<'_> {
     }
 
     fn send_notify(&mut self, now: Instant) -> bool {
-        let later = now + LEASE_WAIT;
-        let next = self.next_sendable(|leg| leg.owes_notify(now), |leg| leg.delay_notify(later));
+        let next = self.next_sendable(OwedRequest::Notify, now);
         let Some((id, egress)) = next.and_then(|id| Some((id, self.egress(id)?))) else {
             return false;
         };
 
         let leg = self.sip.leg_mut(id);
-        if let Some(Err(error)) = leg.map(|leg| leg.send_notify(egress, now)) {
+        if let Some(Err(error)) = leg.map(|leg| leg.send_owed(OwedRequest::Notify, egress, now)) {
             let key = self.key;
             tracing::warn!(?key, %error, "cannot send a NOTIFY; the subscriber misses this update");
         }
@@ -154,8 +154,7 @@ impl RequestSender<'_> {
 
     /// Sends a session or target refresh.
     fn send_refresh(&mut self, now: Instant) -> bool {
-        let later = now + LEASE_WAIT;
-        let next = self.next_sendable(|leg| leg.owes_refresh(now), |leg| leg.delay_refresh(later));
+        let next = self.next_sendable(OwedRequest::Refresh, now);
         let Some((id, egress)) = next.and_then(|id| Some((id, self.invite_egress(id)?))) else {
             return false;
         };
@@ -163,7 +162,7 @@ impl RequestSender<'_> {
         let Some(leg) = self.sip.leg_mut(id) else {
             return false;
         };
-        let sent = leg.send_refresh(egress, now);
+        let sent = leg.send_owed(OwedRequest::Refresh, egress, now);
         if let Err(error) = &sent {
             tracing::warn!(key = ?self.key, %error, "cannot send a session or target refresh");
         }
@@ -172,21 +171,25 @@ impl RequestSender<'_> {
 
     /// Sends an INVITE that waited for its target, or retries one after a recoverable failure.
     fn send_invite(&mut self, now: Instant) -> bool {
-        let later = now + LEASE_WAIT;
         // An INVITE that keeps its CSeq, as at the next DNS target, needs no lease.
-        let has_cseq = |leg: &Leg| leg.owes_invite(now) && !leg.needs_new_cseq();
-        let next = self.sip.find(has_cseq).or_else(|| {
-            self.next_sendable(|leg| leg.owes_invite(now), |leg| leg.delay_invite(later))
-        });
+        let has_cseq = |leg: &Leg| {
+            leg.owes(OwedRequest::Invite, now)
+                && !leg.dial_state().is_some_and(DialState::needs_new_cseq)
+        };
+        let next = self
+            .sip
+            .find(has_cseq)
+            .or_else(|| self.next_sendable(OwedRequest::Invite, now));
         let Some(id) = next else {
             return false;
         };
 
         // A retry, as after a challenge, continues an attempt that the server has admitted.
-        if let Some(leg) = self.sip.leg_mut(id).filter(|leg| !leg.needs_new_cseq())
-            && let Some(target) = leg.target()
+        if let Some(leg) = self.sip.leg_mut(id)
+            && let Some(dial) = leg.dial_state().filter(|dial| !dial.needs_new_cseq())
+            && let Some(target) = dial.target()
             && self.cx.peers.is_overloaded(target.address)
-            && !leg.is_emergency()
+            && !dial.is_emergency()
         {
             tracing::info!(key = ?self.key, %target, "skipping a target during its Retry-After");
             self.cx.trace_warning(
@@ -204,7 +207,7 @@ impl RequestSender<'_> {
         };
 
         let sent = match egress {
-            Some(egress) => leg.send_invite(egress),
+            Some(egress) => leg.send_owed(OwedRequest::Invite, egress, now),
             None => {
                 leg.end_early_fork(EndCause::Rejected);
                 Err(CallError::NoAddress(leg.dialog().remote_target.clone()))
@@ -361,7 +364,7 @@ impl RequestSender<'_> {
         let dialog = leg.dialog();
         let flows = self.cx.flows(self.key);
         let is_lost = leg.is_disconnected() || self.cx.node.is_connection_lost(&dialog.flow);
-        let replacement = match leg.replacement_flow() {
+        let replacement = match leg.recovery().outbound() {
             None if is_lost => flows.reconnect_to(dialog).flow(),
             replacement => replacement.cloned(),
         };
@@ -389,12 +392,15 @@ impl RequestSender<'_> {
         let mut egress = self.invite_egress(id)?;
         let origin = self.sip.first().dialog().flow.clone();
         let leg = self.sip.leg_mut(id)?;
-        let Some(target) = leg.target() else {
+        let Some(target) = leg.dial_state().and_then(DialState::target) else {
             return Some(egress);
         };
 
         let flows = self.cx.flows(self.key);
-        let name = leg.next_hop_host().unwrap_or_default();
+        let name = leg
+            .dial_state()
+            .and_then(DialState::host)
+            .unwrap_or_default();
         let target = flows.keep_transport(&origin, &leg.dialog().local_uri, &name, target);
         let peer = peer_of_leg(self.cx, self.peers, id, &name, target.address);
         let identity = peer.and_then(|peer| peer.identity.as_deref());
@@ -404,7 +410,7 @@ impl RequestSender<'_> {
         if let Some(peer) = peer.filter(|peer| peer.udp_max.is_some())
             && let Some(size) = leg.invite_size(&egress)
             && let Some(tcp) = flows.tcp_if_oversized(peer, &egress.flow, size)
-            && leg.try_tcp_first()
+            && leg.dial_state_mut().is_some_and(DialState::try_tcp_first)
         {
             egress.flow = tcp;
         }
@@ -414,7 +420,7 @@ impl RequestSender<'_> {
     /// Moves a queued in-dialog request to TCP if it exceeds its peer's UDP limit.
     pub(super) fn apply_udp_limit(&mut self, id: LegId, queued: &Outgoing) {
         if let Some(leg) = self.sip.leg_mut(id) {
-            leg.move_to_tcp(queued, &|flow, size| {
+            leg.clients_mut().move_to_tcp(queued, &|flow, size| {
                 let peer = peer_of_leg(self.cx, self.peers, id, "", flow.remote)?;
                 self.cx.flows(self.key).tcp_if_oversized(peer, flow, size)
             });

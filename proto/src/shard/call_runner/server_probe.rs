@@ -21,7 +21,11 @@ impl CallRunner<'_> {
     /// A new OPTIONS has a higher CSeq. If it reached a stalled server first, the server would
     /// reject the earlier request when it continues.
     pub(crate) fn probe_by_open_request(&mut self, leg: LegId, now: Instant) -> bool {
-        let is_open = self.call.sip.leg(leg).is_some_and(Leg::is_retransmitting)
+        let is_open = self
+            .call
+            .sip
+            .leg(leg)
+            .is_some_and(|leg| leg.clients().is_retransmitting())
             && self
                 .call
                 .app

@@ -181,7 +181,7 @@ impl CallsHandler<'_> {
             && !call.faulted
         {
             for leg in call.sip.legs_mut() {
-                leg.forward_events();
+                leg.subscriptions_mut().forward_events();
             }
         }
         if let Some(setup) = &mut call.pending_setup {
@@ -223,7 +223,7 @@ impl CallsHandler<'_> {
             && let Some(step) = reason_step(response, flow)
             && call
                 .sip
-                .find(|leg| leg.dial_flow_of(response).is_some())
+                .find(|leg| leg.clients().initial_invite_flow_of(response).is_some())
                 .is_some()
         {
             self.cx.trace_step(key, step);

@@ -423,7 +423,7 @@ impl ServerMonitor {
         for (id, leg) in call.sip.legs().filter(|(_, leg)| leg.ended().is_none()) {
             if let Some(monitored) = self.legs.get_mut(&(key, id))
                 && monitored.is_probed_by_request
-                && !leg.is_retransmitting()
+                && !leg.clients().is_retransmitting()
             {
                 monitored.is_probed_by_request = false;
                 self.on_probe_result((key, id), ProbeResult::NotLost, now);

@@ -9,13 +9,13 @@
 use super::CallsHandler;
 use super::target_refresh::{BATCH, RefreshReason};
 use crate::io::Step;
-use crate::shard::call_runner::PendingLeg;
 use crate::shard::call_state::dialog_hash;
 use crate::shard::common::Trigger;
 use crate::shard::stored;
 use callring_base::ids::{CallId, MemberId};
 use callring_base::time::{Duration, Instant};
 use callring_cluster::wire::Record;
+use callring_sip::call::PendingLeg;
 use callring_sip::dialog::DialogState;
 use callring_sip::effect::{EndCause, LegId};
 use callring_sip::leg::Leg;

@@ -186,7 +186,9 @@ impl TargetRefreshes {
         let is_needed = reason != RefreshReason::AddressLost
             || must_replace_address
             || has_new_port
-            || leg.is_session_overdue(now);
+            || leg
+                .refresher()
+                .is_some_and(|refresher| refresher.is_overdue(now));
         if dialog.stage != DialogState::Confirmed || !is_needed {
             return;
         }

@@ -135,7 +135,7 @@ impl Shard {
 
         // A successor cancels only the legs that were not dialled from a shared address.
         let may_be_redialled = |leg: &Leg| {
-            let responds_to_dial = leg.dial_flow_of(response).is_some();
+            let responds_to_dial = leg.clients().initial_invite_flow_of(response).is_some();
             responds_to_dial
                 && !leg.is_cancelled()
                 && self.cx.flows(key).node_scoped_flow(leg.dialog()).is_some()
@@ -193,7 +193,7 @@ impl Shard {
             .sip
             .legs()
             .map(|(_, leg)| leg)
-            .find(|leg| leg.matches_response(response));
+            .find(|leg| leg.clients().matches(response));
         // The response to a refresh changes nothing that another owner would have to keep.
         let is_served = leg.is_some_and(|leg| !leg.is_refreshing());
         let is_stray = leg.is_none();

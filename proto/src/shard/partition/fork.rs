@@ -572,7 +572,7 @@ impl Branch {
         });
         for id in legs.map(|(id, _)| id).collect::<Vec<_>>() {
             if let Some(leg) = self.call.sip.leg_mut(id) {
-                leg.drop_bye();
+                leg.clients_mut().remove_bye();
             }
         }
     }

@@ -49,7 +49,7 @@ pub(crate) struct DialogRepair {
 fn must_repeat_bye(kept: &Branch, leg: &Leg) -> bool {
     let Some(kept_leg) = kept.leg(leg.dialog()) else {
         // Only the lost branch would have retransmitted it.
-        return leg.has_received_2xx() && leg.awaits_bye_response();
+        return leg.has_received_2xx() && leg.clients().has_open_bye();
     };
 
     // The kept branch has not seen the answer, and the UA may have rejected the BYE.
@@ -60,7 +60,7 @@ fn must_repeat_bye(kept: &Branch, leg: &Leg) -> bool {
     // The kept branch has dropped its own BYE, because this one has a higher CSeq.
     let has_dropped_own_bye = kept_leg.ended() == Some(EndCause::OwnBye)
         && kept_leg.dialog().local_seq < leg.dialog().local_seq;
-    has_dropped_own_bye && leg.awaits_bye_response()
+    has_dropped_own_bye && leg.clients().has_open_bye()
 }
 
 /// Rejects a re-INVITE that only the discarded state has received.
@@ -80,7 +80,7 @@ fn reject_reinvite(
         let call = handler.calls.get(key);
         call.is_some_and(|call| call.sip.legs().any(|(_, leg)| test(leg)))
     };
-    if has_leg(&|leg| leg.has_server_transaction(&transaction)) {
+    if has_leg(&|leg| leg.servers().has(&transaction)) {
         return; // A copy has reached the call since the states were compared.
     }
 
@@ -183,7 +183,8 @@ impl DialogRepair {
     /// Adds the dialogs in which either branch has sent a BYE that the UA may not have accepted.
     fn add_undelivered_byes(&mut self, kept: &Branch, lost: &Branch) {
         for leg in lost.legs() {
-            let has_sent_bye = leg.ended() == Some(EndCause::OwnBye) || leg.awaits_bye_response();
+            let has_sent_bye =
+                leg.ended() == Some(EndCause::OwnBye) || leg.clients().has_open_bye();
             if has_sent_bye && must_repeat_bye(kept, leg) {
                 self.dialogs_to_end.push(leg.dialog().clone());
             }

@@ -754,7 +754,7 @@ impl<'a> FlowSelector<'a> {
     /// Returns the status of the address that the UA sends responses to. While our INVITE is
     /// pending that is its sent-by, even if the UA has been given another address since.
     pub(crate) fn response_address_status(&self, leg: &Leg) -> AddressStatus {
-        match leg.response_address() {
+        match leg.clients().response_address() {
             _ if is_internal(&leg.dialog().flow) => AddressStatus::Live,
             Some((leg_transport, leg_address)) => {
                 self.best_address_status(|transport, advertise| {

@@ -11,7 +11,7 @@ use callring_proto::base::time::{Duration, Instant};
 use callring_proto::sip::call::{OtherLegsSnapshot, ResponseDisposition, SipCall};
 use callring_proto::sip::effect::{Effect, Event, LegId, RequestId};
 use callring_proto::sip::leg::{
-    Dial, Egress, HangupOptions, Leg, LegSnapshot, LegSnapshotExt, Reply,
+    Dial, Egress, HangupOptions, Leg, LegSnapshot, LegSnapshotExt, OwedRequest, Reply,
 };
 use callring_proto::sip::{HeaderName, Message, Method, ResponseBuilder};
 use callring_testkit::{CALLER, OFFER, request, response, udp_flow};
@@ -109,7 +109,10 @@ impl<'a> OutgoingCallDriver<'a> {
     fn send_owed(&mut self) -> bool {
         let now = self.now;
         let owes = |leg: &Leg| {
-            leg.owes_ack() || leg.owes_prack(now) || leg.owes_invite(now) || leg.owes_bye()
+            leg.owes_ack()
+                || leg.owes(OwedRequest::Prack, now)
+                || leg.owes(OwedRequest::Invite, now)
+                || leg.owes_bye()
         };
         let Some(id) = self.call.find(owes) else {
             return false;
@@ -121,10 +124,10 @@ impl<'a> OutgoingCallDriver<'a> {
         } else if leg.owes_ack() {
             leg.send_acks(None);
             Ok(())
-        } else if leg.owes_prack(now) {
-            leg.send_prack(next)
+        } else if leg.owes(OwedRequest::Prack, now) {
+            leg.send_owed(OwedRequest::Prack, next, now)
         } else {
-            leg.send_invite(next)
+            leg.send_owed(OwedRequest::Invite, next, now)
         };
         result.expect("a valid message");
         true

@@ -9,7 +9,7 @@ use callring_proto::base::flow::Flow;
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::sip::effect::{Effect, Event, RequestId};
 use callring_proto::sip::leg::{
-    CallError, Egress, Leg, LegSnapshot, LegSnapshotExt, Reliability, Reply,
+    CallError, Egress, Leg, LegSnapshot, LegSnapshotExt, OwedRequest, Reliability, Reply,
 };
 use callring_proto::sip::{HeaderName, Message, Method, ResponseBuilder};
 use callring_testkit::{CALLER, OFFER, request, udp_flow};
@@ -103,9 +103,9 @@ impl<'a> IncomingLegDriver<'a> {
     fn drain(&mut self) {
         loop {
             let effects = self.call.take_effects();
-            if effects.is_empty() && self.call.owes_notify(self.now) {
+            if effects.is_empty() && self.call.owes(OwedRequest::Notify, self.now) {
                 let egress = self.egress();
-                let result = self.call.send_notify(egress, self.now);
+                let result = self.call.send_owed(OwedRequest::Notify, egress, self.now);
                 result.expect("a NOTIFY can be written");
                 continue;
             }
@@ -227,10 +227,10 @@ impl<'a> IncomingLegDriver<'a> {
         }
         let answer = answer.build().expect("a valid message");
         self.call.on_response(&parsed(&answer), self.now);
-        if self.call.owes_prack(self.now) {
+        if self.call.owes(OwedRequest::Prack, self.now) {
             let egress = self.egress();
             self.call
-                .send_prack(egress)
+                .send_owed(OwedRequest::Prack, egress, self.now)
                 .expect("a PRACK can be written");
         }
     }

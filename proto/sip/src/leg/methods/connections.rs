@@ -11,8 +11,6 @@
 //! A *flow* is the transport path to the peer: a connection, or a pair of UDP addresses. A
 //! connection is *inbound* if the peer opened it, and *outbound* if we did.
 
-use bytes::Bytes;
-
 use crate::dialog::DialogState;
 use crate::effect::EndCause;
 use crate::leg::client_transaction::ClientTx;
@@ -20,9 +18,8 @@ use crate::leg::flow_switch::{FlowSwitcher, is_inbound};
 use crate::leg::methods::initial_invite::LostInvite;
 use crate::leg::{HangupOptions, Leg};
 use crate::message::Message;
-use crate::method::Method;
 use callring_base::flow::{Flow, FlowId, Transport};
-use callring_base::time::{Duration, Instant};
+use callring_base::time::Instant;
 
 /// # Lost connections
 impl Leg {
@@ -35,37 +32,7 @@ impl Leg {
     /// Whether a BYE waits for the peer's next connection.
     #[must_use]
     pub fn has_waiting_bye(&self) -> bool {
-        self.is_disconnected() && self.clients.has_open(&Method::Bye)
-    }
-
-    /// How long the peer's connection has been known to be lost; zero if it is not.
-    #[must_use]
-    pub fn disconnected_for(&self, now: Instant) -> Duration {
-        self.recovery.lost_for(now)
-    }
-
-    /// Records that a message that we tried to send could not leave this member. A non-idempotent
-    /// request may then be re-sent on the next connection, because the peer cannot have received
-    /// it.
-    pub fn on_unsent(&mut self, bytes: &Bytes) {
-        self.clients.on_unsent(bytes);
-    }
-
-    /// Records that the member holding the peer's connection is reachable, so requests may be
-    /// delivered again.
-    pub fn on_flow_reachable(&mut self) {
-        self.clients.clear_undelivered();
-    }
-
-    /// The inbound connections that this leg's dialog and pending requests use.
-    #[must_use]
-    pub fn connections(&self) -> Vec<Flow> {
-        self.clients
-            .open_flows()
-            .chain([&self.dialog.flow])
-            .filter(|flow| is_inbound(flow))
-            .cloned()
-            .collect()
+        self.is_disconnected() && self.clients.has_open_bye()
     }
 
     /// Whether an in-dialog request is being retransmitted over UDP directly to the peer.
@@ -105,12 +72,20 @@ impl Leg {
         self.resend_on_outbound(now); // the request was retransmitted on the lost flow
     }
 
-    /// Like [`Leg::on_flow_lost`], for a connection whose member is gone and may yet return.
-    #[doc(hidden)]
-    pub fn presume_flow_lost(&mut self, lost: FlowId, now: Instant) {
-        self.on_flow_lost(lost, None, now);
-        if self.dialog.flow.id() == Some(lost) {
-            self.recovery.set_presumed(true);
+    /// Like [`Leg::on_flow_lost`], for each inbound connection of the dialog or of a pending request
+    /// whose member is gone and may yet return.
+    pub fn presume_flows_lost(&mut self, is_member_gone: impl Fn(&Flow) -> bool, now: Instant) {
+        let flows = self.clients.open_flows().chain([&self.dialog.flow]);
+        let lost_flows: Vec<FlowId> = flows
+            .filter(|flow| is_inbound(flow) && is_member_gone(flow))
+            .filter_map(Flow::id)
+            .collect();
+
+        for lost in lost_flows {
+            self.on_flow_lost(lost, None, now);
+            if self.dialog.flow.id() == Some(lost) {
+                self.recovery.set_presumed(true);
+            }
         }
     }
 
@@ -123,13 +98,6 @@ impl Leg {
             self.time_out_requests(terminated, now);
             self.recovery.on_recovered();
         }
-    }
-
-    /// Waits another second for a disconnected, unanswered caller whose time to reconnect has run
-    /// out. Otherwise the loss of its connection would now count as a CANCEL.
-    #[doc(hidden)]
-    pub fn extend_caller_wait(&mut self, now: Instant) {
-        self.recovery.extend_wait(now);
     }
 
     /// Handles the failure of an outbound connection. An initial INVITE moves to the next target at
@@ -174,12 +142,6 @@ impl Leg {
         let at = self.recovery.next_attempt()?;
         let pending = self.clients.iter().any(ClientTx::is_open) || !self.servers.are_complete();
         (!self.lifecycle.is_ended() || pending).then_some(at)
-    }
-
-    /// The outbound connection that replaces the lost one, if any.
-    #[must_use]
-    pub fn replacement_flow(&self) -> Option<&Flow> {
-        self.recovery.outbound()
     }
 
     /// Records the result of an attempt to find a flow, and re-sends pending requests on it.
@@ -284,7 +246,7 @@ impl Leg {
 
     /// Adopts the connection on which the callee responded to our initial INVITE, in place of the
     /// lost one that carried the INVITE. Unlike `adopt_connection`, this re-sends only ACKs.
-    pub fn adopt_response_flow(&mut self, flow: &Flow) {
+    pub(crate) fn adopt_response_flow(&mut self, flow: &Flow) {
         self.flow_switcher().adopt_response_flow(flow);
     }
 

@@ -16,7 +16,6 @@ use crate::leg::dialler::Dialler;
 use crate::leg::lifecycle::Lifecycle;
 use crate::leg::{CallError, Egress, HangupOptions, Leg, Reply};
 use crate::message::Message;
-use crate::method::Method;
 
 /// # Teardown
 impl Leg {
@@ -52,7 +51,7 @@ impl Leg {
     }
 
     /// Like [`Leg::hang_up`], with extra content for the BYE, CANCEL or rejection.
-    pub fn hang_up_with(&mut self, options: HangupOptions) -> bool {
+    pub(crate) fn hang_up_with(&mut self, options: HangupOptions) -> bool {
         if let Some(up) = self.lifecycle.up_mut() {
             up.teardown.set_options(options);
         }
@@ -90,21 +89,6 @@ impl Leg {
         sent
     }
 
-    /// Whether our BYE has had no final response yet.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn awaits_bye_response(&self) -> bool {
-        self.clients.has_open(&Method::Bye)
-    }
-
-    /// Stops retransmitting our BYE. Another cluster member that also ran the call, as during a
-    /// network partition, has already used its CSeq number.
-    #[doc(hidden)]
-    pub fn drop_bye(&mut self) {
-        self.clients
-            .remove_if(|client| client.method == Method::Bye);
-    }
-
     /// Ends the leg without sending a BYE. The peer has already hung up at another cluster member
     /// that also ran the call, as during a network partition (PROTOCOL.md rule 22).
     pub fn ended_elsewhere(&mut self) {
@@ -113,7 +97,7 @@ impl Leg {
 
     /// Ends the leg without any message or event, because another call turned out to handle the
     /// same initial request.
-    pub fn abandon(&mut self) {
+    pub(crate) fn abandon(&mut self) {
         self.servers.clear();
         self.end(EndCause::Refused);
         self.out.clear();

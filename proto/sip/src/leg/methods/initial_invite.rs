@@ -2,7 +2,7 @@
 //!
 //! That INVITE is called the *dial*. It may take several attempts, after a challenge, a 422 or the
 //! failure of a server. The shard, which is the worker thread that runs the call, polls
-//! [`Leg::owes_invite`] and calls [`Leg::send_invite`] for each, and the dialog is reset in
+//! [`Leg::owes`] and calls [`Leg::send_owed`] for each, and the dialog is reset in
 //! between. A forked INVITE has one leg per fork; those legs share the cancellation and pass the
 //! INVITE's deadline on when one of them ends.
 
@@ -57,19 +57,6 @@ impl Leg {
         self.dialing.as_ref().is_some_and(DialState::is_cancelled)
     }
 
-    /// The Via transport and sent-by of the pending initial INVITE, which is where its responses
-    /// go.
-    #[must_use]
-    pub fn response_address(&self) -> Option<(String, String)> {
-        self.clients.unanswered_initial_invite()?.response_address()
-    }
-
-    /// Whether our initial INVITE was sent with this branch.
-    #[must_use]
-    pub fn dialled_with(&self, branch: &str) -> bool {
-        self.clients.has_initial_invite_with(branch)
-    }
-
     /// Synthesises the 180 of a ringing callee, from which another cluster member can cancel the
     /// INVITE. Returns it with the INVITE's flow, or `None` unless the leg is an outgoing early
     /// dialog.
@@ -93,38 +80,12 @@ impl Leg {
         Some((invite.flow.clone(), invite.presumed_180(&self.dialog)?))
     }
 
-    /// Whether the initial INVITE is due to be sent or retried.
-    #[must_use]
-    pub fn owes_invite(&self, now: Instant) -> bool {
-        let due = self.dialing.as_ref().and_then(DialState::retries_at);
-        !self.lifecycle.is_ended() && due.is_some_and(|at| at <= now)
-    }
-
-    /// Whether the unsent INVITE needs a new CSeq number.
-    #[must_use]
-    pub fn needs_new_cseq(&self) -> bool {
-        self.dialing.as_ref().is_some_and(DialState::needs_new_cseq)
-    }
-
-    /// Whether the initial INVITE is that of an emergency call.
-    #[must_use]
-    pub fn is_emergency(&self) -> bool {
-        self.dialing.as_ref().is_some_and(|dial| dial.is_emergency)
-    }
-
-    /// Postpones the unsent INVITE.
-    pub fn delay_invite(&mut self, until: Instant) {
-        if let Some(dialing) = &mut self.dialing {
-            dialing.delay_retry(until);
-        }
-    }
-
     /// Sends the due INVITE: a first attempt, a retry with a new CSeq (RFC 3261 8.1.3.5), or a
     /// failover to another server.
     ///
     /// # Errors
     /// [`CallError`] if it cannot be built, which ends the leg.
-    pub fn send_invite(&mut self, mut egress: Egress) -> Result<(), CallError> {
+    pub(super) fn send_invite(&mut self, mut egress: Egress) -> Result<(), CallError> {
         let Some(dialing) = &mut self.dialing else {
             return Ok(());
         };
@@ -165,7 +126,7 @@ impl Leg {
     }
 
     /// Marks this fork as cancelled, because another fork of the INVITE was.
-    pub fn mark_cancelled(&mut self) {
+    pub(crate) fn mark_cancelled(&mut self) {
         if let Some(dialing) = &mut self.dialing
             && !dialing.is_cancelled()
         {
@@ -176,16 +137,16 @@ impl Leg {
 
     /// Takes the INVITE's deadline from an ended fork. One fork holds the timer for all, so another
     /// must take it over.
-    pub fn take_invite_deadline(&mut self) -> Option<Instant> {
+    pub(crate) fn take_invite_deadline(&mut self) -> Option<Instant> {
         if !self.lifecycle.is_ended() {
             return None;
         }
         self.dialing.as_mut()?.take_deadline()
     }
 
-    /// Accepts a deadline from another fork's [`Leg::take_invite_deadline`]. Returns false if this
+    /// Accepts a deadline from another fork's `Leg::take_invite_deadline`. Returns false if this
     /// leg cannot hold it.
-    pub fn set_invite_deadline(&mut self, at: Instant) -> bool {
+    pub(crate) fn set_invite_deadline(&mut self, at: Instant) -> bool {
         if self.lifecycle.is_ended() || !self.is_dialing() {
             return false;
         }

@@ -1,28 +1,14 @@
-//! Sends requests within the dialog, including those that the leg owes: ACK, PRACK and retries.
-//!
-//! A leg cannot send a new request by itself. The *shard*, which is the worker thread that runs the
-//! call, must supply an [`Egress`] with the transport path, the Via branch and a lower bound for
-//! the CSeq. The leg therefore records that it *owes* a request. The shard polls the `owes_*`
-//! method, and calls either `send_*` or, if it is not ready, `delay_*`.
-//!
-//! An outgoing message is *queued* at the [gate](crate::effect), which can hold it until the state
-//! that it depends on is replicated. It is sent when the gate *releases* it.
-
-use std::sync::Arc;
+//! Sends requests within the dialog: those of the application, ACKs, PRACKs and retries.
 
 use bytes::Bytes;
 
 use crate::dialog::body::find_sdp;
 use crate::dialog::{DialogState, is_session_refresh};
-use crate::digest::{ChallengeOutcome, Login};
 use crate::effect::ClientRequestId;
 use crate::leg::client_transaction::{ClientTx, RequestPurpose};
-use crate::leg::lifecycle::ActiveState;
 use crate::leg::{CallError, Egress, Leg, PendingRequest};
-use crate::message::Message;
 use crate::method::Method;
 use callring_base::flow::Flow;
-use callring_base::time::Instant;
 
 /// # Our requests
 impl Leg {
@@ -93,20 +79,7 @@ impl Leg {
         self.dialog.stage == DialogState::Confirmed && self.clients.iter().any(ClientTx::is_open)
     }
 
-    /// Whether an in-dialog request is being retransmitted over UDP without any response.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_retransmitting(&self) -> bool {
-        self.clients.iter().any(ClientTx::lacks_udp_response)
-    }
-
-    /// Whether a response matches one of this leg's client transactions.
-    #[must_use]
-    pub fn matches_response(&self, response: &Message) -> bool {
-        self.clients.matches(response)
-    }
-
-    /// Re-issues a request, such as one returned by [`Leg::take_unanswered`].
+    /// Re-issues a request, such as one returned by `Leg::take_unanswered`.
     ///
     /// # Errors
     /// [`CallError`] if it cannot be built.
@@ -122,36 +95,12 @@ impl Leg {
         self.clients.queue_wanted_cancel(headers, &mut self.out);
     }
 
-    /// Processes the challenge in a 401 or 407. Pass the response to [`Leg::on_response`]
-    /// afterwards. `login` returns our credentials for the request's flow. Returns `None` if there
-    /// are none or the request already has a final response.
-    pub fn on_challenge(
-        &mut self,
-        rejection: &Message,
-        login: &dyn Fn(&Flow) -> Option<Arc<Login>>,
-    ) -> Option<ChallengeOutcome> {
-        self.clients
-            .pending_for(rejection)?
-            .on_challenge(rejection, login)
-    }
-
-    /// Whether a retry with credentials is due.
-    #[must_use]
-    pub fn owes_auth_retry(&self, now: Instant) -> bool {
-        self.auth_retries.is_due(now)
-    }
-
-    /// Postpones the next retry with credentials.
-    pub fn delay_auth_retry(&mut self, until: Instant) {
-        self.auth_retries.delay(until);
-    }
-
     /// Sends the due retry with credentials and a new CSeq (RFC 3261 22.2).
     ///
     /// # Errors
     /// [`CallError`] if it cannot be built. The application then gets a response event without a
     /// message.
-    pub fn send_auth_retry(&mut self, egress: Egress) -> Result<(), CallError> {
+    pub(super) fn send_auth_retry(&mut self, egress: Egress) -> Result<(), CallError> {
         let Some(pending) = self.auth_retries.take() else {
             return Ok(());
         };
@@ -165,25 +114,11 @@ impl Leg {
         sent
     }
 
-    /// Whether a PRACK of ours is due.
-    #[must_use]
-    pub fn owes_prack(&self, now: Instant) -> bool {
-        let is_due = |up: &ActiveState| up.pracks.is_due(now);
-        !self.sdp_answer.is_awaited() && self.lifecycle.up().is_some_and(is_due)
-    }
-
-    /// Postpones the owed PRACKs.
-    pub fn delay_prack(&mut self, at: Instant) {
-        if let Some(up) = self.lifecycle.up_mut() {
-            up.pracks.delay(at);
-        }
-    }
-
     /// Sends the PRACK that is due (RFC 3262 4).
     ///
     /// # Errors
     /// [`CallError`] if it cannot be built; it is then dropped.
-    pub fn send_prack(&mut self, egress: Egress) -> Result<(), CallError> {
+    pub(super) fn send_prack(&mut self, egress: Egress) -> Result<(), CallError> {
         let (writer, lifecycle, _) = self.writer_with_senders();
         match lifecycle.up_mut() {
             Some(up) => up.pracks.send(writer, egress),

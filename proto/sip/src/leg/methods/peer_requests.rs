@@ -64,12 +64,6 @@ impl Leg {
         Message::parse(bytes.clone()).ok()
     }
 
-    /// Whether the leg has the server transaction `key`.
-    #[must_use]
-    pub fn has_server_transaction(&self, key: &TransactionKey) -> bool {
-        self.servers.has(key)
-    }
-
     /// The key of the initial INVITE or SUBSCRIBE server transaction, while it lives.
     #[must_use]
     pub fn invite_key(&self) -> Option<&TransactionKey> {
@@ -79,8 +73,7 @@ impl Leg {
 
     /// For the leg's initial transaction `key`, returns `Some(true)` if a 2xx was released,
     /// `Some(false)` if it failed or is pending, and `None` once it has terminated.
-    #[must_use]
-    pub fn outcome_of(&self, key: &TransactionKey) -> Option<bool> {
+    pub(crate) fn outcome_of(&self, key: &TransactionKey) -> Option<bool> {
         if !self.servers.has(key) {
             return None;
         }
@@ -89,12 +82,6 @@ impl Leg {
         let refused = self.ended() == Some(EndCause::Refused);
         let accepted = self.dialog.stage != DialogState::Early && !refused;
         Some(self.servers.is_accepted(key).unwrap_or(accepted))
-    }
-
-    /// Whether a final response, 2xx or not, has been released in the transaction `key`.
-    #[must_use]
-    pub fn is_invite_answered(&self, key: &TransactionKey) -> bool {
-        self.servers.is_answered(key)
     }
 
     /// Whether a 2xx is held until a provisional response gets its PRACK (RFC 3262 3).

@@ -3,7 +3,7 @@
 //! Both are an UPDATE or a re-INVITE. A target refresh gives the peer our current Contact, as after
 //! another cluster member has taken the call over. The shard, which is the worker thread that runs
 //! the call, schedules it. The leg schedules session refreshes itself. For both, the shard polls
-//! [`Leg::owes_refresh`] and then sends or postpones the request.
+//! [`Leg::owes`] and then sends or postpones the request.
 
 use crate::dialog::{Dialog, Session};
 use crate::leg::{CallError, Egress, Leg};
@@ -23,14 +23,6 @@ impl Leg {
         } else {
             refresher.plan_target_refresh(at);
         }
-    }
-
-    /// Whether a refresh is due and not blocked.
-    #[must_use]
-    pub fn owes_refresh(&self, now: Instant) -> bool {
-        self.lifecycle.up().is_some_and(|up| {
-            up.refresher.is_due(now) && up.can_refresh(&self.dialog, &self.servers, &self.clients)
-        })
     }
 
     /// Whether a target refresh is scheduled.
@@ -69,31 +61,16 @@ impl Leg {
         self.clients.has_open_refresh()
     }
 
-    /// Postpones the scheduled refresh.
-    pub fn delay_refresh(&mut self, at: Instant) {
-        if let Some(refresher) = self.lifecycle.refresher_mut() {
-            refresher.delay(at);
-        }
-    }
-
     /// Sends the refresh that is due.
     ///
     /// # Errors
     /// [`CallError`] if it cannot be built; it is then dropped.
-    pub fn send_refresh(&mut self, egress: Egress, now: Instant) -> Result<(), CallError> {
+    pub(super) fn send_refresh(&mut self, egress: Egress, now: Instant) -> Result<(), CallError> {
         let (writer, lifecycle, _) = self.writer_with_senders();
         match lifecycle.up_mut() {
             Some(up) => up.send_refresh(writer, egress, now),
             None => Ok(()),
         }
-    }
-
-    /// Whether our session refresh is overdue, as after a period in which no member ran the call.
-    #[must_use]
-    pub fn is_session_overdue(&self, now: Instant) -> bool {
-        self.lifecycle
-            .refresher()
-            .is_some_and(|refresher| refresher.is_overdue(now))
     }
 
     /// Whether `response` is a 481 to our refresh, which means that the peer has dropped the call.

@@ -7,12 +7,11 @@
 //!
 //! A *target* is one transport and address that a URI resolves to.
 
-use crate::effect::{EndCause, Outgoing, OutgoingKind};
+use crate::effect::EndCause;
 use crate::leg::client_transaction::ClientTx;
 use crate::leg::dialler::DialState;
-use crate::leg::remote_target_dns::{hostname_hop, target_on_other_transport};
+use crate::leg::remote_target_dns::hostname_hop;
 use crate::leg::{Egress, Leg};
-use crate::message::Message;
 use crate::resolve::{Target, TargetSet};
 use callring_base::flow::Flow;
 use callring_base::time::Instant;
@@ -34,32 +33,12 @@ impl Leg {
         (!is_unsent && !remote.ip().is_unspecified()).then_some(remote)
     }
 
-    /// The host of the initial INVITE's next hop, for an outgoing leg.
-    #[must_use]
-    pub fn next_hop_host(&self) -> Option<String> {
-        self.dialing.as_ref()?.host()
-    }
-
     /// Supplies the resolved targets, which makes the initial INVITE due.
     pub fn set_targets(&mut self, targets: TargetSet) {
         if let Some(dialing) = &mut self.dialing {
             dialing.set_targets(targets);
             self.out.mark_changed();
         }
-    }
-
-    /// An estimate of the size of the unsent INVITE in bytes; 0 if there is none.
-    #[must_use]
-    pub fn unsent_size(&self) -> usize {
-        let egress = Egress {
-            flow: self.dialog.flow.clone(),
-            // No branch has been generated yet. Our tag stands in for it, since a branch is the
-            // magic cookie followed by a token of the same length.
-            branch: format!("z9hG4bK{}", self.dialog.local_tag).into(),
-            ack_branch: None,
-            cseq_floor: 0,
-        };
-        self.invite_size(&egress).unwrap_or(0)
     }
 
     /// The exact size in bytes that the unsent INVITE would have with this egress.
@@ -75,50 +54,12 @@ impl Leg {
         Some(trial.clients.unanswered_initial_invite()?.request.len())
     }
 
-    /// Directs the unsent INVITE to TCP at its current target's address, with UDP as the fallback.
-    /// Returns false if TCP has already failed.
-    pub fn try_tcp_first(&mut self) -> bool {
-        self.dialing.as_mut().is_some_and(DialState::try_tcp_first)
-    }
-
-    /// Moves a queued in-dialog request to the connection that `select` returns for its flow and
-    /// size, if any. It returns to UDP if the connection fails (RFC 3261 18.1.1).
-    pub fn move_to_tcp(
-        &mut self,
-        queued: &Outgoing,
-        select: &dyn Fn(&Flow, usize) -> Option<Flow>,
-    ) {
-        if let OutgoingKind::Request(id) = queued.kind {
-            self.clients.move_to_tcp(id, select);
-        }
-    }
-
     /// Skips the unsent INVITE's current target. The leg ends if that was the last.
     pub fn skip_target(&mut self) {
         let next = self.dialing.as_mut().and_then(DialState::next_target);
         if next.is_none() {
             self.end_early_fork(EndCause::Rejected);
         }
-    }
-
-    /// The flow of the pending initial INVITE, if `response` belongs to it.
-    #[must_use]
-    pub fn dial_flow_of(&self, response: &Message) -> Option<&Flow> {
-        self.clients.initial_invite_flow_of(response)
-    }
-
-    /// The initial INVITE's current target, if it was resolved.
-    #[must_use]
-    pub fn target(&self) -> Option<Target> {
-        self.dialing.as_ref()?.target()
-    }
-
-    /// Whether the INVITE has failed over from a server, which may still respond.
-    #[must_use]
-    pub fn has_failed_over(&self) -> bool {
-        self.dialing
-            .as_ref()
-            .is_some_and(DialState::has_failed_over)
     }
 
     /// For a leg that has ended with [`EndCause::Lost`], returns the next-hop URI and target set,
@@ -133,22 +74,13 @@ impl Leg {
         Some((dialing.next_hop(), dialing.targets()?.clone()))
     }
 
-    /// The target for in-dialog requests, if it needs a different transport from the current flow.
-    #[must_use]
-    pub fn in_dialog_target(&self) -> Option<Target> {
-        target_on_other_transport(&self.dialog)
-    }
-
-    /// The URI from the callee's Contact or Record-Route that must be resolved before the ACK can
-    /// be sent, if any. [`Leg::uri_to_resolve`] is the counterpart for the initial INVITE.
-    #[must_use]
-    pub fn next_hop_to_resolve(&self) -> Option<String> {
-        self.target_lookup.uri_to_resolve(&self.dialog)
-    }
-
-    /// Records that the lookup of [`Leg::next_hop_to_resolve`] has started.
-    pub fn start_next_hop_lookup(&mut self) {
+    /// Returns the URI from the callee's Contact or Record-Route that must be resolved before the
+    /// ACK can be sent, and records that its lookup has started. [`Leg::uri_to_resolve`] is the
+    /// counterpart for the initial INVITE.
+    pub(crate) fn take_hop_to_resolve(&mut self) -> Option<String> {
+        let hop = self.target_lookup.uri_to_resolve(&self.dialog)?;
         self.target_lookup.start();
+        Some(hop)
     }
 
     /// Whether the ACK is waiting for the lookup.
@@ -185,22 +117,16 @@ impl Leg {
         }
 
         // A restored leg has the moved flow, but not the state of the lookup.
-        if let Some(target) = self.target() {
+        let dialing = self.dialing.as_ref()?;
+        if let Some(target) = dialing.target() {
             return Some(target.address.ip());
         }
 
         // Otherwise the INVITE went to an IP literal. The flow can have moved only if the dialog's
         // next hop is a host name.
         hostname_hop(&self.dialog)?;
-        let host = self.next_hop_host()?;
+        let host = dialing.host()?;
         host.trim_matches(['[', ']']).parse().ok()
-    }
-
-    /// Whether an in-dialog request has been retransmitted so often that a live server would have
-    /// responded.
-    #[must_use]
-    pub fn is_unresponsive(&self) -> bool {
-        self.clients.iter().any(ClientTx::is_unresponsive)
     }
 
     /// Whether the initial INVITE is open and has had no response.
@@ -230,9 +156,14 @@ impl Leg {
         Some((target, dialing.next_hop(), resolved))
     }
 
-    /// Starts a failover from a server that has stopped responding to in-dialog requests. Resets
-    /// the retransmission counts, and returns the next-hop URI to resolve if it has a host name.
-    pub fn take_unresponsive_hop(&mut self) -> Option<String> {
+    /// Starts a failover if an in-dialog request has been retransmitted so often that a live server
+    /// would have responded. Resets the retransmission counts, and returns the next-hop URI to
+    /// resolve if it has a host name.
+    pub(crate) fn take_unresponsive_hop(&mut self) -> Option<String> {
+        if !self.clients.iter().any(ClientTx::is_unresponsive) {
+            return None;
+        }
+
         self.clients.reset_retransmits();
         hostname_hop(&self.dialog)
     }

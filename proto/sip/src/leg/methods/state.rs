@@ -44,8 +44,7 @@ impl Leg {
     }
 
     /// Whether the leg has no undrained effects or changes.
-    #[must_use]
-    pub fn is_drained(&self) -> bool {
+    pub(crate) fn is_drained(&self) -> bool {
         self.out.is_drained()
     }
 
@@ -64,8 +63,7 @@ impl Leg {
     }
 
     /// The number of live transactions.
-    #[must_use]
-    pub fn transactions(&self) -> usize {
+    pub(crate) fn transactions(&self) -> usize {
         self.servers.len().saturating_add(self.clients.len())
     }
 
@@ -89,8 +87,7 @@ impl Leg {
 
     /// Whether the leg can be dropped because all retransmissions can be answered statelessly: it
     /// has ended, and only an accepted INVITE or a BYE with a plain 200 remains.
-    #[must_use]
-    pub fn can_be_dropped(&self) -> bool {
+    pub(crate) fn can_be_dropped(&self) -> bool {
         // Every retransmitted response to our INVITE needs an ACK.
         let may_owe_ack = self.clients.has_invite();
 

@@ -3,7 +3,7 @@
 //! A standalone subscription is a leg of its own, and the application sets its state with
 //! [`Leg::publish`]. A REFER subscription lives in a call's dialog, and the application reports the
 //! transfer's progress with [`Leg::notify`]. In both cases the shard (the worker thread that runs
-//! the call) polls [`Leg::owes_notify`], and then sends or postpones the NOTIFY.
+//! the call) polls [`Leg::owes`], and then sends or postpones the NOTIFY.
 
 use bytes::Bytes;
 
@@ -20,18 +20,6 @@ impl Leg {
             .notify_referrer(refer, line, last, &mut self.out);
     }
 
-    /// Makes the leg report every NOTIFY and SUBSCRIBE of a package other than `refer` instead of
-    /// rejecting it, and a REFER's NOTIFYs even after the leg has ended. A snapshot omits this.
-    pub fn forward_events(&mut self) {
-        self.subscriptions.forward_events();
-    }
-
-    /// When the next REFER subscription expires, if there is one.
-    #[must_use]
-    pub fn refer_expiry(&self) -> Option<Instant> {
-        self.subscriptions.refer_expiry()
-    }
-
     /// Sets the subscription's state. It is notified at once and after each refresh.
     ///
     /// # Errors
@@ -45,23 +33,11 @@ impl Leg {
         Ok(())
     }
 
-    /// Whether a NOTIFY of ours is due.
-    #[must_use]
-    pub fn owes_notify(&self, now: Instant) -> bool {
-        self.subscriptions
-            .owes_notify(&self.dialog, &self.clients, now)
-    }
-
-    /// Postpones the due NOTIFY.
-    pub fn delay_notify(&mut self, at: Instant) {
-        self.subscriptions.delay_notify(at);
-    }
-
     /// Sends the NOTIFY that is due.
     ///
     /// # Errors
     /// [`CallError`] if it cannot be built. It is then dropped, and a standalone subscription ends.
-    pub fn send_notify(&mut self, egress: Egress, now: Instant) -> Result<(), CallError> {
+    pub(super) fn send_notify(&mut self, egress: Egress, now: Instant) -> Result<(), CallError> {
         let (writer, lifecycle, subscriptions) = self.writer_with_senders();
         let sent = subscriptions.send(writer, egress, lifecycle.is_ended(), now);
 

@@ -45,7 +45,7 @@ impl Leg {
     /// Pass a replacement flow if the INVITE's Via address died with the previous owner. No
     /// response could arrive, so the INVITE is cancelled and the leg is lost. With `None`, the leg
     /// keeps waiting. An unsent INVITE is sent from this member.
-    pub fn adopt_dial(&mut self, flow: Option<&Flow>) {
+    pub(crate) fn adopt_dial(&mut self, flow: Option<&Flow>) {
         let Some(unsent) = self.dialing.as_ref().map(DialState::is_unsent) else {
             return;
         };
@@ -101,7 +101,7 @@ impl Leg {
     ///
     /// An INVITE stays, since a 2xx may still need an ACK. A BYE stays for [`Leg::retransmit_bye`].
     /// A refresh is dropped, since the successor schedules its own.
-    pub fn take_unanswered(&mut self) -> Vec<PendingRequest> {
+    pub(crate) fn take_unanswered(&mut self) -> Vec<PendingRequest> {
         // A standalone subscription drops its pending NOTIFY and schedules a new one.
         if self.is_subscription() && self.clients.has_open(&Method::Notify) {
             self.clients.remove_open(&Method::Notify);
@@ -145,7 +145,7 @@ impl Leg {
     /// Gives up on a previous owner's pending re-INVITEs, and returns whether there were any. The
     /// successor resynchronises with its own offer. While such a transaction lives, it is
     /// retransmitted and its 2xx is acknowledged.
-    pub fn abandon_reinvites(&mut self) -> bool {
+    pub(crate) fn abandon_reinvites(&mut self) -> bool {
         let abandoned = self.clients.give_up_reinvites(&mut self.out);
         for reinvite in &abandoned {
             self.negotiation.forget_ours();
