@@ -21,3 +21,4 @@ pub mod rng;
 pub mod sort;
 pub mod task;
 pub mod time;
+pub mod token_bucket;

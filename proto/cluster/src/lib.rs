@@ -74,7 +74,6 @@ mod stored;
 mod test_fixtures;
 #[cfg(test)]
 mod tests;
-mod token_bucket;
 pub mod view;
 pub mod wire;
 mod work_queue;

@@ -48,13 +48,13 @@ pub(super) use self::transaction_lookup::placeholder_key;
 pub use self::used_nonces::AUTHENTICATED;
 use crate::context::{ClusterContext, ClusterTimer, MemberShard};
 use crate::effect::Effect;
-use crate::token_bucket::TokenBucket;
 use crate::wire::{
     Frame, InviteOutcome, OutcomeBatch, Reservation, ReservationBatch, Verdict, Verdicts,
 };
 use callring_base::ids::{CallId, MemberId};
 use callring_base::map::{BoxMap, KeyedState, Map};
 use callring_base::time::{Duration, Instant};
+use callring_base::token_bucket::TokenBucket;
 
 /// A keyed hash that identifies an INVITE transaction: its branch, sent-by and method.
 type TransactionKey = u128;

@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use async_trait::async_trait;
 use bytes::Bytes;
-use callring_proto::base::time::Instant;
+use callring_proto::base::token_bucket::TokenBucket;
 use chitchat::ChitchatEnvelope;
 use chitchat::transport::{RecvOutcome, SendOutcome, Socket, Transport, UdpSocket};
 use tokio::sync::{OwnedMutexGuard, mpsc};
@@ -28,7 +28,7 @@ const PAIR_TIMEOUT: Duration = Duration::from_millis(100);
 /// The rate limit and burst size for gossip. Each exchange lists every member, so with a thousand
 /// members each would otherwise send 1.5 MB/s. Exchanges above the limit are skipped, which only
 /// slows propagation. Clusters below about 150 members never reach it.
-const BYTES_PER_SECOND: u64 = 256 * 1024;
+const BYTES_PER_SECOND: u32 = 256 * 1024;
 
 /// Carries chitchat's messages over fabric links.
 pub(super) struct FabricTransport {
@@ -54,45 +54,10 @@ impl Transport for FabricTransport {
             inbound: self.inbound.clone().lock_owned().await,
             fabric: self.fabric.clone(),
             scratch: vec![0; usize::from(u16::MAX)],
-            budget: ByteBudget::full(clock.now()),
+            budget: TokenBucket::new(BYTES_PER_SECOND, BYTES_PER_SECOND),
             clock,
             decoding: None,
         }))
-    }
-}
-
-/// A token bucket of bytes that holds at most one second's worth.
-struct ByteBudget {
-    available: u64,
-    refilled_at: Instant,
-}
-
-impl ByteBudget {
-    fn full(now: Instant) -> Self {
-        Self {
-            available: BYTES_PER_SECOND,
-            refilled_at: now,
-        }
-    }
-
-    /// Returns true if a message of `size` bytes may be sent. One that exceeds the bucket's
-    /// capacity may be sent when the bucket is full.
-    fn take(&mut self, size: usize, now: Instant) -> bool {
-        let millis = u64::try_from(now.since(self.refilled_at).as_millis()).unwrap_or(u64::MAX);
-        let refill = millis.saturating_mul(BYTES_PER_SECOND) / 1_000;
-        if refill > 0 {
-            self.available = self.available.saturating_add(refill).min(BYTES_PER_SECOND);
-            self.refilled_at = now;
-        }
-
-        let size = u64::try_from(size)
-            .unwrap_or(u64::MAX)
-            .min(BYTES_PER_SECOND);
-        let granted = self.available >= size;
-        if granted {
-            self.available -= size;
-        }
-        granted
     }
 }
 
@@ -107,7 +72,7 @@ struct FabricSocket {
     fabric: Arc<Fabric>,
     scratch: Vec<u8>,
     clock: Clock,
-    budget: ByteBudget,
+    budget: TokenBucket,
     /// The sender of the message being decoded. It is stored here because `recv` may be cancelled.
     decoding: Option<SocketAddr>,
 }
@@ -132,7 +97,7 @@ impl Socket for FabricSocket {
         };
         let length = received.context("private socket")?;
 
-        if !self.budget.take(length, self.clock.now()) {
+        if !self.budget.take_many(length, self.clock.now()) {
             tracing::debug!(%to, length, "metadata not sent: rate limit exceeded");
             return Ok(outcome);
         }
@@ -181,6 +146,8 @@ impl Socket for FabricSocket {
 
 #[cfg(test)]
 mod tests {
+    use callring_proto::base::time::Instant;
+
     use super::*;
 
     // Offers messages of several sizes every millisecond for a minute. Gossip must stay within the
@@ -189,10 +156,10 @@ mod tests {
     fn gossip_stays_within_its_rate_limit() {
         for size in [200, 60_000, 400_000] {
             let mut now = Instant::START;
-            let mut budget = ByteBudget::full(now);
+            let mut budget = TokenBucket::new(BYTES_PER_SECOND, BYTES_PER_SECOND);
             let mut sent = 0;
             for _ in 0..60_000 {
-                if budget.take(size, now) {
+                if budget.take_many(size, now) {
                     sent += size.min(256 * 1024);
                 }
                 now += Duration::from_millis(1);
