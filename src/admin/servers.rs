@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use axum::Json;
 use axum::extract::State;
-use callring_proto::base::peer::{DrainMode, DrainSetting, calls_report};
+use callring_proto::base::peer::{Counter, DrainMode};
 use callring_runtime::http::server::{JsonResult, Params, bad_request, not_found};
 use serde_json::{Value, json};
 
@@ -36,12 +36,12 @@ pub(super) async fn list(State(handler): State<AdminHandler>) -> Json<PeerServer
         .iter()
         .map(|peer| (&*peer.name, &*peer.addresses))
         .collect();
-    let drains = BTreeMap::from_iter(DrainSetting::all(&reports));
 
     let mut servers = Vec::new();
     for (peer, address) in total.servers {
         let state = server_state(pinged.get(&*peer).copied().unwrap_or_default(), address);
-        let mode = drains
+        let mode = reports
+            .drains
             .get(&address)
             .map(|drain| drain.mode)
             .unwrap_or_default();
@@ -49,9 +49,7 @@ pub(super) async fn list(State(handler): State<AdminHandler>) -> Json<PeerServer
             peer,
             address,
             state: state.to_owned(),
-            calls: reports
-                .get(&calls_report(address))
-                .map_or(0, |report| report.calls),
+            calls: reports.count(Counter::Legs(address)),
             draining: mode != DrainMode::Off,
             moving: mode == DrainMode::Move,
         });

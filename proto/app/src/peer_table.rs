@@ -31,7 +31,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use callring_base::flow::{Flow, Transport};
-use callring_base::peer::{OVERLOAD_REPORT, PeerName, PeerReport, PeerReportMap, PeerRules};
+use callring_base::peer::{AddressSet, PeerName, PeerReport, PeerReportMap, PeerRules};
 use callring_base::time::{Duration, Instant};
 use callring_sip::dialog::next_hop_of;
 use callring_sip::digest::relay::RecentChallenges;
@@ -330,7 +330,7 @@ impl PeerTable {
             local_domains: Vec::new(),
             peers: rules.into_iter().map(PeerEntry::new).collect(),
             unconfigured_calls: BTreeMap::new(),
-            last_report: PeerReportMap::new(),
+            last_report: PeerReportMap::default(),
             last_report_at: Instant::from_nanos(0),
             next_report: None,
         }
@@ -649,9 +649,14 @@ impl PeerTable {
     /// Replaces the counts and address health reported by other shards and members.
     pub fn on_news(&mut self, reports: &PeerReportMap) {
         self.servers.on_reports(reports);
-        self.overloaded.on_report(reports.get(OVERLOAD_REPORT));
+        self.overloaded
+            .on_report(reports.addresses(AddressSet::Overloaded));
         for entry in &mut self.peers {
-            entry.remote = reports.get(&entry.rules.name).cloned().unwrap_or_default();
+            entry.remote = reports
+                .peers
+                .get(&entry.rules.name)
+                .cloned()
+                .unwrap_or_default();
             entry.apply_remote_health();
         }
     }
@@ -708,18 +713,22 @@ impl PeerTable {
             return None;
         }
 
-        let mut reports: PeerReportMap = self
-            .peers
-            .iter()
-            .map(|entry| (entry.rules.name.clone(), entry.report(now)))
-            .collect();
+        let mut reports = PeerReportMap::default();
+        for entry in &self.peers {
+            reports
+                .peers
+                .insert(entry.rules.name.clone(), entry.report(now));
+        }
         if let Some(report) = self.overloaded.report(now) {
-            reports.insert(OVERLOAD_REPORT.to_owned(), report);
+            reports.address_sets.insert(AddressSet::Overloaded, report);
         }
 
         // Call rates decay, and Retry-After and similar periods expire, without any input that
         // would schedule a report. The earliest such change sets the time of the next report.
-        let is_decaying = reports.values().any(|report| !report.rates.is_empty());
+        let is_decaying = reports
+            .peers
+            .values()
+            .any(|report| !report.rates.is_empty());
         let servers_deadline = self.servers.report(&mut reports, now);
 
         let deadlines = [

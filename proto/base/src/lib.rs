@@ -19,6 +19,7 @@ pub mod reason;
 pub mod rng;
 #[doc(hidden)]
 pub mod sort;
+mod stored;
 pub mod task;
 pub mod time;
 pub mod token_bucket;

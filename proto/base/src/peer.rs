@@ -6,7 +6,6 @@
 //! those maps.
 
 mod drain;
-mod keys;
 mod port_check;
 mod report;
 
@@ -14,15 +13,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 pub use self::drain::{DrainMode, DrainSetting};
-#[doc(hidden)]
-pub use self::keys::{CLOSED_REPORT, REPLACED_REPORT, STALLED_REPORT, placed_report};
-pub use self::keys::{
-    MISSED_REPORT, OVERLOAD_REPORT, REDIALS_REPORT, TIMED_OUT_REPORT, calls_report,
+pub use self::port_check::{PORT_CHECK_TASK, TCP_PORT_CHECK_TASK};
+pub use self::report::{
+    AddressSet, Counter, PeerReport, PeerReportMap, Substitution, merge_reports,
 };
-pub use self::port_check::PORT_CHECK_TASK;
-#[doc(hidden)]
-pub use self::port_check::TCP_PORT_CHECK_TASK;
-pub use self::report::{PeerReport, PeerReportMap, merge_reports};
 
 /// How long the calls of an unresponsive server are kept if no other server can replace it. It is
 /// 2 s less than the timeout of a request to that server (64*T1).

@@ -87,7 +87,7 @@ impl B2buaFixture {
         Self {
             world,
             tasks: Vec::new(),
-            peer_reports: PeerReportMap::new(),
+            peer_reports: PeerReportMap::default(),
             summarised: 0,
         }
     }

@@ -5,7 +5,7 @@
 //! Each shard stores its latest reports in [`PeerReports`]. The control task uses [`ReportTracker`]
 //! to publish the sum of this node's shards, and to send each shard the sum of all the other shards
 //! and members. The same maps also carry the drain settings and the overload state of the peers'
-//! servers, under names that no peer can have.
+//! servers.
 
 #[cfg(feature = "server")]
 use std::net::SocketAddr;
@@ -13,25 +13,15 @@ use std::str::FromStr;
 use std::sync::{Arc, Mutex};
 
 use callring_proto::base::ids::MemberId;
+use callring_proto::base::peer::{AddressSet, PeerReport, PeerReportMap, merge_reports};
 #[cfg(feature = "server")]
-use callring_proto::base::peer::DrainMode;
-use callring_proto::base::peer::{
-    DrainSetting, OVERLOAD_REPORT, PeerReport, PeerReportMap, merge_reports,
-};
+use callring_proto::base::peer::{DrainMode, DrainSetting};
 use tokio::sync::Notify;
 
 use crate::util::locked;
 
 /// The maximum number of addresses, and of per-shard rates, parsed from one report.
 const ITEMS_MAX: usize = 256;
-
-/// The encoded report on a peer without calls or pings.
-pub(crate) const IDLE: &str = "0 - -";
-
-/// Returns whether this is the name of a peer. The names of other reports begin with a tab.
-pub(crate) fn is_peer_name(name: &str) -> bool {
-    !name.starts_with('\t')
-}
 
 /// The latest peer reports of each local shard.
 #[derive(Debug, Default)]
@@ -62,11 +52,10 @@ impl PeerReports {
     /// Changes a server's drain mode on all members.
     #[cfg(feature = "server")]
     pub fn set_drain(&self, server: SocketAddr, mode: DrainMode) {
-        let mut drains = locked(&self.drains);
-        let current = DrainSetting::all(&drains).find(|(address, _)| *address == server);
-        let version = current.map_or(0, |(_, setting)| setting.version) + 1;
+        let drains = &mut locked(&self.drains).drains;
+        let version = drains.get(&server).map_or(0, |setting| setting.version) + 1;
 
-        drains.extend([DrainSetting { version, mode }.report(server)]);
+        drains.insert(server, DrainSetting { version, mode });
         self.urgent.notify_one();
     }
 
@@ -74,24 +63,25 @@ impl PeerReports {
     fn update_members(&self, members: &PeerReportMap) -> PeerReportMap {
         locked(&self.members).clone_from(members);
 
-        let mut drains = locked(&self.drains);
-        let merged = merge_reports([members, &*drains]);
-        *drains = DrainSetting::all(&merged)
-            .map(|(server, setting)| setting.report(server))
-            .collect();
+        let mut own = locked(&self.drains);
+        let merged = merge_reports([members, &*own]);
+        own.drains.clone_from(&merged.drains);
         merged
     }
 
     /// Replaces a shard's report. Idle peers are left out, so that they cost nothing at each tick.
     pub(crate) fn set_shard_reports(&self, shard: u16, mut report: PeerReportMap) {
-        report.retain(|name, peer| !is_peer_name(name) || *peer != PeerReport::default());
+        report
+            .peers
+            .retain(|_, peer| *peer != PeerReport::default());
         let shard = usize::from(shard);
 
         let mut reports = locked(&self.reports);
         if reports.len() <= shard {
-            reports.resize_with(shard + 1, PeerReportMap::new);
+            reports.resize_with(shard + 1, PeerReportMap::default);
         }
-        if reports[shard].get(OVERLOAD_REPORT) != report.get(OVERLOAD_REPORT) {
+        let overloaded = &AddressSet::Overloaded;
+        if reports[shard].address_sets.get(overloaded) != report.address_sets.get(overloaded) {
             self.urgent.notify_one();
         }
         reports[shard] = report;
@@ -117,8 +107,8 @@ impl ReportTracker {
         }
 
         let before = std::mem::replace(&mut self.published, node_reports.clone());
-        for name in before.into_keys().filter(|name| is_peer_name(name)) {
-            node_reports.entry(name).or_default();
+        for name in before.peers.into_keys() {
+            node_reports.peers.entry(name).or_default();
         }
         Some(node_reports)
     }
@@ -224,22 +214,22 @@ mod tests {
         let (peer_reports, mut tracker) = (PeerReports::default(), ReportTracker::default());
         let mut publish = |calls| {
             let reports = [("a", calls), ("b", 0)];
-            peer_reports.set_shard_reports(
-                0,
-                reports
-                    .map(|(name, calls)| (name.into(), PeerReport::counter(calls)))
-                    .into(),
-            );
+            let mut map = PeerReportMap::default();
+            for (name, calls) in reports {
+                map.peers.entry(name.into()).or_default().calls = calls;
+            }
+            peer_reports.set_shard_reports(0, map);
             let node_reports = tracker.take_own_change(&peer_reports).unwrap_or_default();
             Vec::from_iter(
                 node_reports
+                    .to_entries()
                     .iter()
                     .map(|(name, report)| format!("{name} {}", write(report))),
             )
         };
         assert_eq!(publish(0), [""; 0]);
         assert_eq!(publish(1), ["a 1 - -"]);
-        assert_eq!(publish(0), [format!("a {IDLE}")]);
+        assert_eq!(publish(0), ["a 0 - -"]);
         assert_eq!(publish(0), [""; 0]);
     }
 
@@ -273,7 +263,10 @@ mod tests {
             calls,
             ..PeerReport::default()
         };
-        PeerReportMap::from([("trunk".to_owned(), report)])
+        PeerReportMap {
+            peers: [("trunk".to_owned(), report)].into(),
+            ..PeerReportMap::default()
+        }
     }
 
     #[test]
@@ -282,10 +275,11 @@ mod tests {
         let is_urgent = || std::pin::pin!(peer_reports.urgent.notified()).enable();
         peer_reports.set_shard_reports(0, calls(2));
         assert!(!is_urgent());
-        peer_reports.set_shard_reports(
-            0,
-            [(OVERLOAD_REPORT.to_owned(), PeerReport::default())].into(),
-        );
+        let mut overload = PeerReportMap::default();
+        overload
+            .address_sets
+            .insert(AddressSet::Overloaded, Vec::new());
+        peer_reports.set_shard_reports(0, overload);
         assert!(is_urgent());
     }
 
@@ -308,7 +302,7 @@ mod tests {
                 .take_shard_changes(2, &peer_reports, &members, |member| Some(member) != dead);
             let counts = new
                 .iter()
-                .map(|(shard, report)| (*shard, report["trunk"].calls));
+                .map(|(shard, report)| (*shard, report.peers["trunk"].calls));
             counts.collect::<Vec<_>>()
         };
         assert_eq!(received(None), [(0, 112), (1, 111)]);

@@ -32,7 +32,7 @@ fn start_shard(host: &str, route: &str) -> B2buaFixture {
 
 fn calls(shard: &mut B2buaFixture) -> [u32; 2] {
     shard.advance(SECOND);
-    ["a", "b"].map(|name| shard.peer_reports[name].calls)
+    ["a", "b"].map(|name| shard.peer_reports.peers[name].calls)
 }
 
 #[test]

@@ -187,7 +187,10 @@ fn emergency_call_exceeds_the_limits_of_both_peers_and_is_counted() {
         assert_eq!(invite_to(&mut shard, "112", "3"), "INVITE to callee");
 
         shard.advance(SECOND);
-        assert_eq!(shard.peer_reports[limited.trim_matches('\'')].calls, 2);
+        assert_eq!(
+            shard.peer_reports.peers[limited.trim_matches('\'')].calls,
+            2
+        );
     }
 }
 

@@ -22,7 +22,10 @@ pub(super) struct FalseOutage {
 }
 
 fn is_only_first_down(reports: &PeerReportMap) -> bool {
-    let down = reports.get("pbx").and_then(|report| report.down.as_deref());
+    let down = reports
+        .peers
+        .get("pbx")
+        .and_then(|report| report.down.as_deref());
     down == Some(&[Host::Servers.address(0)])
 }
 

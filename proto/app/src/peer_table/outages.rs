@@ -10,10 +10,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
+use callring_base::peer::{Counter, Substitution};
 use callring_base::time::{Duration, Instant};
+use callring_sip::digest::relay::server_id;
 
 use super::PeerTable;
-use super::counters::{Counter, Substitution};
 
 /// How long a silent server keeps its endpoints, which means that it still gets their requests,
 /// after the pings have found it down.
@@ -147,6 +148,14 @@ impl Outages {
 }
 
 #[doc(hidden)]
+/// Identifies a pair of servers by their SIP URIs.
+fn substitution_of(preferred: &str, substitute: &str) -> Substitution {
+    Substitution {
+        preferred: server_id(preferred),
+        substitute: server_id(substitute),
+    }
+}
+
 impl PeerTable {
     /// Updates the outages from the pings, and returns when to call this again.
     pub fn update_outages(&mut self, now: Instant) -> Option<Instant> {
@@ -237,7 +246,7 @@ impl PeerTable {
         change: i32,
         now: Instant,
     ) {
-        let counter = Counter::Substitution(Substitution::new(preferred, substitute));
+        let counter = Counter::Substitution(substitution_of(preferred, substitute));
         let users = self.servers.counters.local_mut(counter);
         *users = users.saturating_add_signed(change);
         self.schedule_report(now);
@@ -248,7 +257,7 @@ impl PeerTable {
     pub fn is_substituted(&self, preferred: &str, substitute: &str) -> bool {
         let substitutions = &self.outages.substitutions;
         !substitutions.is_empty()
-            && substitutions.contains_key(&Substitution::new(preferred, substitute))
+            && substitutions.contains_key(&substitution_of(preferred, substitute))
     }
 
     /// Returns the servers that are down, and may return without their registrations.

@@ -9,15 +9,12 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use callring_base::peer::{
-    CLOSED_REPORT, DrainMode, DrainSetting, MISSED_REPORT, PeerReportMap, REDIALS_REPORT,
-    REPLACED_REPORT, STALL_MAX, STALLED_REPORT, TIMED_OUT_REPORT,
-};
+use callring_base::peer::{AddressSet, Counter, DrainMode, PeerReportMap, STALL_MAX};
 use callring_base::time::{Duration, Instant};
 use callring_sip::dialog::next_hop_of;
 use callring_sip::uri::Uri;
 
-use super::counters::{Counter, Counters};
+use super::counters::Counters;
 use super::timed_addresses::TimedAddresses;
 use super::timeouts::Timeouts;
 use super::{PeerEntry, PeerTable};
@@ -55,17 +52,24 @@ impl Servers {
     /// Takes the merged reports of the other shards and members.
     pub(super) fn on_reports(&mut self, reports: &PeerReportMap) {
         self.counters.on_reports(reports);
-        self.drains = DrainSetting::all(reports)
-            .map(|(address, setting)| (address, setting.mode))
+        self.drains = reports
+            .drains
+            .iter()
+            .map(|(address, setting)| (*address, setting.mode))
             .collect();
 
-        self.timeouts.on_report(reports.get(TIMED_OUT_REPORT));
-        self.missed.on_report(reports.get(MISSED_REPORT));
-        self.stalled.on_report(reports.get(STALLED_REPORT));
-        self.closed.on_report(reports.get(CLOSED_REPORT));
-        self.redialled_from.on_report(reports.get(REPLACED_REPORT));
+        self.timeouts
+            .on_report(reports.addresses(AddressSet::TimedOut));
+        self.missed
+            .on_report(reports.addresses(AddressSet::MissedPing));
+        self.stalled
+            .on_report(reports.addresses(AddressSet::Stalled));
+        self.closed
+            .on_report(reports.addresses(AddressSet::PortClosed));
+        self.redialled_from
+            .on_report(reports.addresses(AddressSet::RedialledFrom));
         self.peers_delaying_redials
-            .on_report(reports.get(REDIALS_REPORT));
+            .on_report(reports.addresses(AddressSet::DelayingRedials));
     }
 
     /// Adds this shard's reports, and returns when the next of its timed addresses expires.
@@ -73,20 +77,23 @@ impl Servers {
         self.counters.report(reports);
 
         if let Some(report) = self.timeouts.report(now) {
-            reports.insert(TIMED_OUT_REPORT.to_owned(), report);
+            reports.address_sets.insert(AddressSet::TimedOut, report);
         }
 
         let sets = [
-            (MISSED_REPORT, &mut self.missed),
-            (STALLED_REPORT, &mut self.stalled),
-            (CLOSED_REPORT, &mut self.closed),
-            (REPLACED_REPORT, &mut self.redialled_from),
-            (REDIALS_REPORT, &mut self.peers_delaying_redials),
+            (AddressSet::MissedPing, &mut self.missed),
+            (AddressSet::Stalled, &mut self.stalled),
+            (AddressSet::PortClosed, &mut self.closed),
+            (AddressSet::RedialledFrom, &mut self.redialled_from),
+            (
+                AddressSet::DelayingRedials,
+                &mut self.peers_delaying_redials,
+            ),
         ];
         let mut next_change = self.timeouts.next_deadline();
-        for (name, set) in sets {
+        for (kind, set) in sets {
             if let Some(report) = set.report(now) {
-                reports.insert(name.to_owned(), report);
+                reports.address_sets.insert(kind, report);
                 next_change = next_change.into_iter().chain(set.next_deadline()).min();
             }
         }

@@ -66,7 +66,7 @@ fn max_cps_is_shared_between_shards() {
         (2, [10, 0, 10], 2),
     ] {
         let mut shards = vec![new_table(None, Some(limit)); 3];
-        let mut reports = vec![PeerReportMap::new(); 3];
+        let mut reports = vec![PeerReportMap::default(); 3];
         let mut admitted = 0_u32;
         for ms in 0..10_000_u32 {
             let now = START + Duration::from_millis(ms.into());
@@ -91,7 +91,7 @@ fn max_cps_is_shared_between_shards() {
 #[test]
 fn remote_calls_count_until_next_report() {
     let mut shards = vec![new_table(Some(3), None); 2];
-    let mut reports = vec![PeerReportMap::new(); 2];
+    let mut reports = vec![PeerReportMap::default(); 2];
     let full = Err(PeerLimitExceeded::Calls);
     shards[0].begin("trunk", START);
     shards[0].begin("trunk", START);
@@ -109,7 +109,7 @@ fn remote_calls_count_until_next_report() {
     // The calls of a member that has gone stop counting.
     shards[1].begin("trunk", later);
     assert_eq!(shards[1].room("trunk", 0, later), full);
-    shards[1].on_news(&PeerReportMap::new());
+    shards[1].on_news(&PeerReportMap::default());
     assert_eq!(shards[1].room("trunk", 0, later), Ok(()));
 }
 
@@ -148,7 +148,10 @@ fn pinging_shard_decides_address_health() {
             down: down.map(<[_]>::to_vec),
             ..PeerReport::default()
         };
-        PeerReportMap::from([("trunk".to_owned(), report)])
+        PeerReportMap {
+            peers: [("trunk".to_owned(), report)].into(),
+            ..PeerReportMap::default()
+        }
     };
     let mut table = new_table(None, None);
     let mut receive = |parts: &[PeerReportMap]| {

@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use callring_base::peer::PeerReport;
 use callring_base::time::Instant;
 
 /// The maximum number of addresses that one shard reports.
@@ -54,10 +53,9 @@ impl TimedAddresses {
         }
     }
 
-    pub(super) fn on_report(&mut self, report: Option<&PeerReport>) {
-        self.remote = report
-            .and_then(|report| report.down.clone())
-            .unwrap_or_default();
+    /// Replaces the addresses that other shards and members report.
+    pub(super) fn on_report(&mut self, addresses: &[SocketAddr]) {
+        self.remote = addresses.to_vec();
     }
 
     /// When the next period ends.
@@ -66,11 +64,9 @@ impl TimedAddresses {
     }
 
     /// Removes the periods that have ended, and reports the rest.
-    pub(super) fn report(&mut self, now: Instant) -> Option<PeerReport> {
+    pub(super) fn report(&mut self, now: Instant) -> Option<Vec<SocketAddr>> {
         self.local.retain(|_, until| *until > now);
-        self.has_ever_added.then(|| PeerReport {
-            down: Some(self.local.keys().copied().collect()),
-            ..PeerReport::default()
-        })
+        self.has_ever_added
+            .then(|| self.local.keys().copied().collect())
     }
 }

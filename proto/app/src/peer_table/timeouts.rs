@@ -11,7 +11,6 @@
 use std::collections::BTreeMap;
 use std::net::{Ipv6Addr, SocketAddr};
 
-use callring_base::peer::PeerReport;
 use callring_base::time::{Duration, Instant};
 use callring_sip::dialog::next_hop_of;
 use callring_sip::digest::relay::server_id;
@@ -86,17 +85,17 @@ impl Timeouts {
     }
 
     /// Takes the merged report of the other shards and members.
-    pub(super) fn on_report(&mut self, report: Option<&PeerReport>) {
-        for address in report.iter().flat_map(|report| &report.down).flatten() {
+    pub(super) fn on_report(&mut self, addresses: &[SocketAddr]) {
+        for address in addresses {
             if !self.avoided.contains(*address) {
                 self.history_mut(*address).periods += 1;
             }
         }
-        self.avoided.on_report(report);
+        self.avoided.on_report(addresses);
     }
 
     /// Removes the periods that have ended, and reports the rest.
-    pub(super) fn report(&mut self, now: Instant) -> Option<PeerReport> {
+    pub(super) fn report(&mut self, now: Instant) -> Option<Vec<SocketAddr>> {
         let report = self.avoided.report(now);
         self.own
             .retain(|address, _| self.avoided.own_end(*address).is_some());

@@ -1,16 +1,69 @@
-//! The reports about peers (trunks and other configured endpoints), and the rules for merging them.
-//! Reports are exchanged between the *shards* (worker threads) of a node, and between members.
+//! The reports about peers and their servers, and the rules for merging them. Reports are exchanged
+//! between the shards of a node, and between members.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use super::drain;
-use super::keys::ReportKind;
+use super::DrainSetting;
 
-/// The reports for all peers by name. Keys that begin with a tab, such as
-/// [`OVERLOAD_REPORT`](super::OVERLOAD_REPORT), carry a counter, a set of addresses or a drain
-/// setting instead.
-pub type PeerReportMap = BTreeMap<String, PeerReport>;
+/// Everything that a shard, a member or several members report about peers and their servers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PeerReportMap {
+    /// The load and health of each peer, by name.
+    pub peers: BTreeMap<String, PeerReport>,
+    /// The counters, which add up.
+    pub counters: BTreeMap<Counter, u32>,
+    /// The sets of addresses. They merge into their union, because one member's observation is
+    /// enough.
+    pub address_sets: BTreeMap<AddressSet, Vec<SocketAddr>>,
+    /// The operator's drain setting of each server. The greatest wins.
+    pub drains: BTreeMap<SocketAddr, DrainSetting>,
+}
+
+impl PeerReportMap {
+    /// Returns the value of a counter, which is zero if it is not reported.
+    #[must_use]
+    pub fn count(&self, counter: Counter) -> u32 {
+        self.counters.get(&counter).copied().unwrap_or(0)
+    }
+
+    /// Returns the addresses in a set, which is empty if it is not reported.
+    #[must_use]
+    pub fn addresses(&self, set: AddressSet) -> &[SocketAddr] {
+        self.address_sets.get(&set).map_or(&[], Vec::as_slice)
+    }
+
+    /// Merges the reports of another shard or member into these.
+    fn merge(&mut self, other: &Self) {
+        for (name, report) in &other.peers {
+            self.peers.entry(name.clone()).or_default().add(report);
+        }
+        for (counter, count) in &other.counters {
+            let sum = self.counters.entry(*counter).or_default();
+            *sum = sum.saturating_add(*count);
+        }
+        for (set, addresses) in &other.address_sets {
+            let union = self.address_sets.entry(*set).or_default();
+            union.extend(addresses);
+            union.sort_unstable();
+            union.dedup();
+        }
+        for (server, setting) in &other.drains {
+            let greatest = self.drains.entry(*server).or_default();
+            *greatest = (*greatest).max(*setting);
+        }
+    }
+}
+
+/// Merges the reports of several shards or members.
+#[must_use]
+pub fn merge_reports<'n>(maps: impl IntoIterator<Item = &'n PeerReportMap>) -> PeerReportMap {
+    let mut all = PeerReportMap::default();
+    for map in maps {
+        all.merge(map);
+    }
+    all
+}
 
 /// The load and health of a peer, as reported by a shard, a member or several members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,15 +77,6 @@ pub struct PeerReport {
 }
 
 impl PeerReport {
-    /// Creates a report that has only a count.
-    #[must_use]
-    pub fn counter(calls: u32) -> Self {
-        Self {
-            calls,
-            ..Self::default()
-        }
-    }
-
     /// Merges another report into this one. While the task of pinging a peer moves from one member
     /// to another, both may report `down`. An address is then down only if both list it.
     pub fn add(&mut self, other: &Self) {
@@ -45,31 +89,45 @@ impl PeerReport {
             (_, None) => {}
         }
     }
-
-    /// Merges two address sets into their union, because one member's observation is enough.
-    fn unite_addresses(&mut self, other: &Self) {
-        let addresses = self.down.get_or_insert_default();
-        addresses.extend(other.down.iter().flatten());
-        addresses.sort_unstable();
-        addresses.dedup();
-    }
 }
 
-/// Merges the reports of several shards or members.
-#[must_use]
-pub fn merge_reports<'n>(maps: impl IntoIterator<Item = &'n PeerReportMap>) -> PeerReportMap {
-    let mut all = PeerReportMap::new();
-    for (key, report) in maps.into_iter().flatten() {
-        let Some(merged) = all.get_mut(key) else {
-            all.insert(key.clone(), report.clone());
-            continue;
-        };
+/// A cluster-wide count. Each shard reports its own value, and the cluster's value is the sum.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Counter {
+    /// The incoming and outgoing legs with a server.
+    Legs(SocketAddr),
+    /// The incoming legs from a server.
+    IncomingLegs(SocketAddr),
+    /// The calls that were sent over the round-robin route with this index.
+    RoundRobinCalls(usize),
+    /// The users that are registered at the substitute but not at the preferred server.
+    Substitution(Substitution),
+}
 
-        match ReportKind::of(key) {
-            ReportKind::PeerOrCounter => merged.add(report),
-            ReportKind::AddressSet => merged.unite_addresses(report),
-            ReportKind::Drain => drain::keep_newer(merged, report),
-        }
-    }
-    all
+/// A pair of servers of one PBX, each as a hash of its URI.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Substitution {
+    /// The server that lacks a user's registration.
+    pub preferred: u32,
+    /// The less preferred server that has it.
+    pub substitute: u32,
+}
+
+/// A cluster-wide set of servers' addresses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum AddressSet {
+    /// The addresses within a Retry-After period.
+    Overloaded,
+    /// The addresses that have just missed a ping.
+    MissedPing,
+    /// The peers whose call limits delay a redial, each represented by one of its addresses.
+    DelayingRedials,
+    /// The addresses that stopped responding less than [`STALL_MAX`](super::STALL_MAX) ago.
+    Stalled,
+    /// The unresponsive addresses whose calls are being redialled to other servers.
+    RedialledFrom,
+    /// The addresses whose port has just been found closed.
+    PortClosed,
+    /// The addresses at which an INVITE has recently had no response.
+    TimedOut,
 }

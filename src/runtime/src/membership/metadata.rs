@@ -265,7 +265,8 @@ impl MetadataGossip {
 
     /// Publishes this node's peer reports. Each peer has its own key, so only changes are gossiped.
     pub(crate) async fn publish_peers(&mut self, reports: &PeerReportMap) {
-        let keys = reports
+        let entries = reports.to_entries();
+        let keys = entries
             .iter()
             .map(|(name, peer)| (format!("{PEER_KEY_PREFIX}{name}"), peer_gossip::write(peer)));
         self.set_keys(keys.collect::<Keys>()).await;
@@ -274,21 +275,19 @@ impl MetadataGossip {
     /// Returns the other members' peer reports.
     pub(crate) fn read_peers(&self) -> Vec<(MemberId, PeerReportMap)> {
         let reports_of = |keys: &Keys| -> PeerReportMap {
-            keys.iter()
-                .filter_map(|(key, value)| {
-                    let name = key.strip_prefix(PEER_KEY_PREFIX)?;
-                    if value == peer_gossip::IDLE && peer_gossip::is_peer_name(name) {
-                        return None;
-                    }
-                    Some((name.to_owned(), peer_gossip::read(value)))
-                })
-                .collect()
+            let mut reports = PeerReportMap::default();
+            for (key, value) in keys {
+                if let Some(name) = key.strip_prefix(PEER_KEY_PREFIX) {
+                    reports.insert_entry(name, peer_gossip::read(value));
+                }
+            }
+            reports
         };
 
         self.verified
             .all()
             .map(|(id, keys)| (id, reports_of(keys)))
-            .filter(|(_, reports)| !reports.is_empty())
+            .filter(|(_, reports)| *reports != PeerReportMap::default())
             .collect()
     }
 

@@ -56,7 +56,13 @@ fn invite(shard: &mut B2buaFixture, name: &str) -> String {
 /// Returns the call counts that the shard reports for the office and the carrier.
 fn reported_calls(shard: &mut B2buaFixture) -> [u32; 2] {
     shard.advance(SECOND);
-    ["office", "carrier"].map(|name| shard.peer_reports.get(name).map_or(0, |peer| peer.calls))
+    ["office", "carrier"].map(|name| {
+        shard
+            .peer_reports
+            .peers
+            .get(name)
+            .map_or(0, |peer| peer.calls)
+    })
 }
 
 fn remote_calls(name: &str, calls: u32) -> PeerReportMap {
@@ -64,7 +70,10 @@ fn remote_calls(name: &str, calls: u32) -> PeerReportMap {
         calls,
         ..PeerReport::default()
     };
-    PeerReportMap::from([(name.to_owned(), news)])
+    PeerReportMap {
+        peers: [(name.to_owned(), news)].into(),
+        ..PeerReportMap::default()
+    }
 }
 
 #[test]
@@ -83,7 +92,7 @@ fn caller_at_call_limit_is_rejected_until_a_call_ends() {
         "a rejected call does not count"
     );
     // The other members have no calls left, or the member that had one has failed.
-    shard.receive_peer_reports(PeerReportMap::new());
+    shard.receive_peer_reports(PeerReportMap::default());
     assert_eq!(invite(&mut shard, "three"), "INVITE to callee");
     assert_eq!(invite(&mut shard, "four"), "503 INVITE to caller");
     let sent = shard.reply(CALLEE, &Method::Invite, 486, "");
@@ -135,7 +144,7 @@ fn calls_over_the_rate_limit_get_retry_after() {
 /// down.
 fn pings(shard: &mut B2buaFixture, span: Duration) -> (usize, bool) {
     let sent = shard.advance(span);
-    let down = shard.peer_reports["carrier"]
+    let down = shard.peer_reports.peers["carrier"]
         .down
         .as_ref()
         .expect("the peer is monitored");
@@ -196,12 +205,15 @@ fn peer_health_from_another_member_is_used() {
             down: Some(down.collect()),
             ..PeerReport::default()
         };
-        PeerReportMap::from([("carrier".to_owned(), news)])
+        PeerReportMap {
+            peers: [("carrier".to_owned(), news)].into(),
+            ..PeerReportMap::default()
+        }
     };
     shard.receive_peer_reports(down(&[CALLEE]));
     assert_eq!(invite(&mut shard, "one"), "INVITE to other");
     // The monitoring member is gone, and no other has pinged yet.
-    shard.receive_peer_reports(PeerReportMap::new());
+    shard.receive_peer_reports(PeerReportMap::default());
     assert_eq!(invite(&mut shard, "two"), "INVITE to other");
     shard.receive_peer_reports(down(&[]));
     assert_eq!(invite(&mut shard, "three"), "INVITE to callee");

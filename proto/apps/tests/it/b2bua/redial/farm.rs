@@ -104,7 +104,7 @@ impl Farm {
             servers: SERVERS.map(Endpoint::new),
             engines: MediaEngines::default(),
             setup,
-            drains: PeerReportMap::new(),
+            drains: PeerReportMap::default(),
             gossip: Default::default(),
         };
         farm.run(SECOND * 5);
@@ -137,7 +137,8 @@ impl Farm {
     pub(super) fn drain(&mut self, server: usize, mode: DrainMode) {
         let setting = DrainSetting { version: 1, mode };
         self.drains
-            .extend([setting.report(SERVERS[server].parse().unwrap())]);
+            .drains
+            .insert(SERVERS[server].parse().unwrap(), setting);
         self.run(SECOND);
     }
 
