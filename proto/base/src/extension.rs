@@ -132,6 +132,14 @@ fn to_vec<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
     postcard::to_extend(value, Vec::with_capacity(64)).expect("writing to a Vec cannot fail")
 }
 
+/// Appends the postcard encoding of a layout or a section to `out`.
+///
+/// # Panics
+/// If `value` has no postcard encoding, as for a sequence of unknown length.
+pub fn append<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) {
+    *out = postcard::to_extend(value, std::mem::take(out)).expect("writing to a Vec cannot fail");
+}
+
 /// The bytes after a frozen layout: optional sections in a fixed order, and then [`Extensions`].
 ///
 /// A writer may stop after any section. It must write every section if it writes extensions.

@@ -49,6 +49,7 @@ pub mod sdp;
 mod simd;
 pub mod stateless_proxy;
 pub mod status;
+mod stored;
 pub mod stun;
 #[cfg(test)]
 mod testing;

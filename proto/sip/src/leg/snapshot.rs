@@ -30,14 +30,10 @@ use crate::dialog::Dialog;
 use crate::dialog::offer::Negotiation;
 use crate::dialog::session_timer::SessionTimer;
 use crate::effect::{EndCause, RequestId};
+use crate::stored::min_se;
 use crate::transaction::key::ClientKey;
 use crate::transaction::timer::Remaining;
 use callring_base::time::Instant;
-
-/// The method name under which a raised Min-SE is stored in `LegSnapshotExt::marks`, with an empty
-/// branch. The layout has no field for Min-SE, so it is stored like the label of a request. Older
-/// versions ignore a label that matches no transaction.
-const MIN_SE_MARK: &str = "Min-SE";
 
 /// The serialisable core state of a leg.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -77,7 +73,7 @@ pub struct LegSnapshotExt {
     dialing: Option<DialState<Remaining>>,
     /// The IDs of the snapshot's server transactions, in the same order.
     requests: Vec<RequestId>,
-    /// The application's labels for its requests. See also [`MIN_SE_MARK`].
+    /// The application's labels for its requests. It also holds the [`min_se`].
     marks: Vec<(ClientKey, u32)>,
     /// The last ID assigned to a server transaction.
     last_request: u32,
@@ -145,7 +141,7 @@ impl Leg {
             .map(|client| (client.key.clone(), client.label))
             .collect();
         if let Some(seconds) = session.raised_min_se() {
-            marks.push((ClientKey::new("", MIN_SE_MARK), seconds));
+            min_se::write(seconds, &mut marks);
         }
 
         let purposes = non_invites
@@ -229,11 +225,7 @@ fn restore_session_timer(extra: &LegSnapshotExt, snapshot_at: Instant) -> Sessio
     let timer = extra
         .timer
         .map(|timer| SessionTimer::restore(timer, snapshot_at));
-    let min_se = extra
-        .marks
-        .iter()
-        .find(|(key, _)| key.branch.is_empty() && &*key.method == MIN_SE_MARK);
-    SessionTimerState::restore(timer, min_se.map(|(_, seconds)| *seconds))
+    SessionTimerState::restore(timer, min_se::read(&extra.marks))
 }
 
 /// Restores all client transactions, with the purposes and labels that `extra` stores by key.

@@ -65,7 +65,7 @@ pub struct AtServers {
 
 impl AtServers {
     /// Subtracts the time that has passed since the value was serialised from all expiries.
-    pub(super) fn age_by(&mut self, ms: u32) {
+    pub(crate) fn age_by(&mut self, ms: u32) {
         for endpoint in &mut self.endpoints {
             endpoint.refresh_ms = endpoint.refresh_ms.saturating_sub(ms);
             for server in &mut endpoint.servers {

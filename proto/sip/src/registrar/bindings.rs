@@ -6,48 +6,31 @@
 //! removed entry stays as a *tombstone* until no replica can still have it, so that a merge cannot
 //! restore it (N6). A *flow* is the connection, or pair of UDP addresses, on which a REGISTER
 //! arrived.
-//!
-//! Lifetimes are stored as the time remaining at serialisation, and the reader supplies the elapsed
-//! time. The serialised form is a header, the `postcard` encoding of [`Bindings`], and then the
-//! parts that earlier releases do not read: a flag byte, the CSeq trailers and extension fields.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
-use callring_base::extension::{Extensions, Suffix, Tag};
 use callring_base::sort::DynSort as _;
 use serde::{Deserialize, Serialize};
 
 use super::at_servers::AtServers;
-use super::entry::{CSeqTrailer, Contact, EXPIRY_SLACK_MS, Entry, Registered};
+use super::entry::{Contact, EXPIRY_SLACK_MS, Entry, Registered};
 use super::request::{stable_hash, uri_of};
 use crate::resolve::target_of;
 use crate::uri::Uri;
 use callring_base::flow::{Flow, FlowId, Transport};
 use callring_base::task::Task;
 
-/// The version of the serialised format, stored in its first byte.
-const VERSION: u8 = 1;
-/// The header's length: the version, and the record's retention time in milliseconds.
-const HEADER_LEN: usize = 5;
-/// The value of the flag byte for a change that the registration webhook has not accepted yet.
-/// Earlier releases ignore it.
-const UNREPORTED: u8 = 1;
-/// Bindings with an unreported change are retained for a day, even if empty.
-const UNREPORTED_MS: u32 = 86_400_000;
 /// The maximum number of closed connections recorded per user. Others are discovered when a call
 /// fails.
 const LOST_MAX: usize = 32;
-/// The extension field that holds [`AtServers`].
-const AT_SERVERS: Tag = 1;
 
 /// The bindings of one address-of-record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bindings {
     /// The address-of-record, such as `sip:alice@example.com`.
     pub(super) aor: String,
-    pub(super) entries: Vec<Entry>,
+    pub(crate) entries: Vec<Entry>,
     /// Connections known to be closed. Replicas need not receive changes to this list.
     pub(super) lost: Vec<FlowId>,
     /// Whether the latest change has yet to be accepted by the registration webhook.
@@ -55,8 +38,8 @@ pub struct Bindings {
     pub is_unreported: bool,
     /// Whether a registration was dropped on deserialisation because its retention time had passed.
     #[serde(skip)]
-    dropped_expired: bool,
-    /// The registrations at the servers of a PBX. Earlier releases drop them, so
+    pub(crate) dropped_expired: bool,
+    /// The registrations at the servers of a PBX. A replica may lack them, so
     /// [`Bindings::has_all`] ignores them.
     #[doc(hidden)]
     #[serde(skip)]
@@ -181,73 +164,6 @@ impl Bindings {
     #[must_use]
     pub fn aor(&self) -> &str {
         &self.aor
-    }
-
-    /// Deserialises bindings that were written `age_ms` ago. Returns `None` for an unknown or
-    /// invalid format.
-    #[must_use]
-    pub fn read(state: &[u8], age_ms: u32) -> Option<Self> {
-        let (header, body) = state.split_at_checked(HEADER_LEN)?;
-        if header.first() != Some(&VERSION) {
-            return None;
-        }
-
-        // `suffix` has the bytes after the `postcard` encoding. Its sections are read in the order
-        // in which `write` appends them.
-        let (mut bindings, mut suffix) = Suffix::split::<Self>(body).ok()?;
-        bindings.is_unreported = suffix.section().ok()? == Some(UNREPORTED);
-        CSeqTrailer::read(&mut suffix, &mut bindings.entries).ok()?;
-        let at_servers = suffix.finish().ok()?.get(AT_SERVERS).ok()?;
-        bindings.at_servers = at_servers.unwrap_or_default();
-
-        bindings.at_servers.age_by(age_ms);
-        for entry in &mut bindings.entries {
-            entry.age_by(age_ms);
-        }
-        for expired in bindings
-            .entries
-            .extract_if(.., |entry| entry.retention_ms == 0)
-        {
-            bindings.dropped_expired |= expired.registration.is_some();
-        }
-        Some(bindings)
-    }
-
-    /// Serialises the bindings.
-    #[must_use]
-    pub fn write(&self) -> Bytes {
-        let mut retention_ms = self
-            .entries
-            .iter()
-            .map(|entry| entry.retention_ms)
-            .max()
-            .unwrap_or(0);
-        if self.is_unreported {
-            retention_ms = retention_ms.max(UNREPORTED_MS);
-        }
-
-        let mut out = Vec::with_capacity(256);
-        out.push(VERSION);
-        out.extend_from_slice(&retention_ms.to_le_bytes());
-        let mut written = postcard::to_extend(self, out).unwrap_or_default();
-        written.push(if self.is_unreported { UNREPORTED } else { 0 });
-        let mut written = CSeqTrailer::write(&self.entries, written);
-
-        if self.at_servers.version > 0 {
-            let mut extensions = Extensions::default();
-            extensions.set(AT_SERVERS, &self.at_servers);
-            written.extend(extensions.encode());
-        }
-        Bytes::from(written.into_boxed_slice())
-    }
-
-    /// The retention time of serialised bindings, in milliseconds from when they were written.
-    #[must_use]
-    pub fn retention_ms(state: &[u8]) -> u32 {
-        let retention = state
-            .get(1..HEADER_LEN)
-            .and_then(|bytes| bytes.try_into().ok());
-        retention.map_or(0, u32::from_le_bytes)
     }
 
     /// Merges two replicas.

@@ -17,7 +17,6 @@ use callring_base::sort::DynSort as _;
 use serde::{Deserialize, Serialize};
 
 use super::request::{same_uri, stable_hash, uri_of};
-use callring_base::extension::{ExtensionError, Suffix};
 use callring_base::flow::Flow;
 
 /// The maximum number of individual removals per entry. Beyond it, the oldest is folded into
@@ -31,7 +30,7 @@ pub(super) const TOMBSTONE_MS: u32 = 32_000;
 
 /// One registered contact.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Contact {
+pub(crate) struct Contact {
     /// The Contact value without its `expires` parameter.
     pub(super) value: String,
     /// `q` in thousandths.
@@ -40,15 +39,14 @@ pub(super) struct Contact {
     pub(super) remaining_ms: u32,
     /// The contact's flow, if it differs from that of the latest REGISTER.
     pub(super) flow: Option<Box<Flow>>,
-    /// The CSeq of the latest REGISTER that listed this contact. It is serialised in
-    /// [`CSeqTrailer`].
+    /// The CSeq of the latest REGISTER that listed this contact.
     #[serde(skip)]
-    pub(super) cseq: u32,
+    pub(crate) cseq: u32,
 }
 
 /// The contacts and path registered under one Call-ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Registered {
+pub(crate) struct Registered {
     pub(super) contacts: Vec<Contact>,
     /// The flow of the latest REGISTER.
     pub(super) flow: Flow,
@@ -66,27 +64,26 @@ pub(super) struct Registered {
 
 /// The registration or tombstone for one Call-ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Entry {
+pub(crate) struct Entry {
     /// A hash of the Call-ID and `reg-id`, plus the number of restarts with that Call-ID.
     pub(super) id: u64,
     /// CSeq of the latest REGISTER.
-    pub(super) cseq: u32,
+    pub(crate) cseq: u32,
     /// The milliseconds for which replicas retain the entry, longer than any granted expiry.
-    pub(super) retention_ms: u32,
+    pub(crate) retention_ms: u32,
     /// The registration, or `None` for a tombstone.
-    pub(super) registration: Option<Registered>,
-    /// Removed contacts, which a merge must not restore. They are serialised in [`CSeqTrailer`].
+    pub(crate) registration: Option<Registered>,
+    /// Removed contacts, which a merge must not restore.
     #[serde(skip)]
-    pub(super) removed: Removals,
-    /// The latest REGISTER, unless an earlier release wrote the entry. It is serialised after all
-    /// [`CSeqTrailer`]s.
+    pub(crate) removed: Removals,
+    /// The latest REGISTER, unless the entry was stored without it.
     #[serde(skip)]
-    pub(super) last: Option<LastRequest>,
+    pub(crate) last: Option<LastRequest>,
 }
 
 /// What distinguishes an entry's latest REGISTER from one sent after a restart (NAMES.md N13).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct LastRequest {
+pub(crate) struct LastRequest {
     /// A hash of the From tag.
     pub(super) from_tag: u32,
     /// A hash of the contacts and the flow.
@@ -97,9 +94,9 @@ pub(super) struct LastRequest {
 
 /// The tombstones of an entry's removed contacts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Removals {
+pub(crate) struct Removals {
     /// All contacts with a CSeq below this value are removed.
-    below: u64,
+    pub(crate) below: u64,
     /// Individual removals: for each contact key, the highest CSeq that is removed.
     single: BTreeMap<u64, u32>,
 }
@@ -248,20 +245,20 @@ impl Entry {
         }
     }
 
-    pub(super) fn contacts(&self) -> impl Iterator<Item = &Contact> {
+    pub(crate) fn contacts(&self) -> impl Iterator<Item = &Contact> {
         self.registration
             .iter()
             .flat_map(|registration| &registration.contacts)
     }
 
-    pub(super) fn contacts_mut(&mut self) -> impl Iterator<Item = &mut Contact> {
+    pub(crate) fn contacts_mut(&mut self) -> impl Iterator<Item = &mut Contact> {
         self.registration
             .iter_mut()
             .flat_map(|registration| &mut registration.contacts)
     }
 
     /// Subtracts the time that has passed since the entry was serialised from all lifetimes.
-    pub(super) fn age_by(&mut self, ms: u32) {
+    pub(crate) fn age_by(&mut self, ms: u32) {
         self.retention_ms = self.retention_ms.saturating_sub(ms);
         if let Some(last) = &mut self.last {
             last.recent_ms = last.recent_ms.saturating_sub(ms);
@@ -394,61 +391,5 @@ impl Entry {
         other
             .contacts()
             .all(|contact| contact.remaining_ms <= EXPIRY_SLACK_MS || is_subsumed(contact))
-    }
-}
-
-/// The per-contact CSeqs and the removals of an entry. They are appended after the bindings, where
-/// earlier releases do not read.
-#[derive(Serialize, Deserialize)]
-pub(super) struct CSeqTrailer {
-    /// The CSeq of each contact, in the order of [`Entry::contacts`].
-    cseqs: Vec<u32>,
-    removed: Removals,
-}
-
-impl CSeqTrailer {
-    /// Appends the trailer of each entry to `out`, and then the [`LastRequest`] of each.
-    pub(super) fn write(entries: &[Entry], mut out: Vec<u8>) -> Vec<u8> {
-        for entry in entries {
-            let trailer = Self {
-                cseqs: entry.contacts().map(|contact| contact.cseq).collect(),
-                removed: entry.removed.clone(),
-            };
-            out = postcard::to_extend(&trailer, out).unwrap_or_default();
-        }
-        for entry in entries {
-            out = postcard::to_extend(&entry.last, out).unwrap_or_default();
-        }
-        out
-    }
-
-    /// Reads the trailers. Earlier releases write none, and the entry's CSeq then applies to all of
-    /// its contacts.
-    pub(super) fn read(
-        suffix: &mut Suffix<'_>,
-        entries: &mut [Entry],
-    ) -> Result<(), ExtensionError> {
-        for entry in &mut *entries {
-            let mut cseqs = Vec::new();
-            let trailer: Option<Self> = suffix.section()?;
-            if let Some(trailer) = trailer {
-                cseqs = trailer.cseqs;
-                entry.removed = trailer.removed;
-            } else {
-                // Everything older than the entry is removed, and for a tombstone its own CSeq too.
-                let is_tombstone = entry.registration.is_none();
-                entry.removed.below = u64::from(is_tombstone).saturating_add(entry.cseq.into());
-            }
-
-            let entry_cseq = entry.cseq;
-            for (index, contact) in entry.contacts_mut().enumerate() {
-                contact.cseq = cseqs.get(index).copied().unwrap_or(entry_cseq);
-            }
-        }
-
-        for entry in entries {
-            entry.last = suffix.section()?.unwrap_or_default();
-        }
-        Ok(())
     }
 }

@@ -16,7 +16,7 @@
 #[doc(hidden)]
 pub mod at_servers;
 mod bindings;
-mod entry;
+pub(crate) mod entry;
 mod gruu;
 // For the same endpoints: the user names and Contact URIs under which the PBX knows them.
 #[doc(hidden)]
