@@ -75,7 +75,11 @@ mod tests {
         let to = |remote: &str, name: &str, seconds| {
             let flow = flow::Flow::ours(
                 member,
-                (0, Transport::Tls, Arc::from("sbc.example.com:5061")),
+                flow::OutboundListener {
+                    index: 0,
+                    transport: Transport::Tls,
+                    advertise: Arc::from("sbc.example.com:5061"),
+                },
                 remote.parse().expect("an address"),
                 name,
             );

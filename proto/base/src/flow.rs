@@ -147,21 +147,40 @@ pub struct FlowId {
     pub number: u64,
 }
 
+/// A shard's position among the shards of its node.
+#[derive(Clone, Copy, Debug)]
+pub struct ShardPosition {
+    /// The shard's index.
+    pub index: u16,
+    /// The number of shards.
+    pub of: u16,
+}
+
+/// The listener on whose behalf an outbound connection is opened.
+#[derive(Clone, Debug)]
+pub struct OutboundListener {
+    /// See [`Flow::listener`].
+    pub index: u16,
+    /// The connection's transport.
+    pub transport: Transport,
+    /// See [`Flow::advertise`].
+    pub advertise: Arc<str>,
+}
+
 impl Connection {
     /// Is added to the `count` of [`Connection::number`] if a web page has opened the connection,
     /// and the listener does not list the page's origin (FLOWS.md F8.3). No other count gets this
     /// high. The number carries the mark because a flow's encoding is frozen.
     pub const WEB_PAGE_COUNT: u64 = 1 << 44;
 
-    /// Computes the number of the `count`-th connection of a *shard*, a worker thread of the node.
-    /// `shard` is its index and the number of shards. Accepted connections (numbered by the
-    /// runtime) are even and outbound ones (numbered by the core) are odd, so the two never
-    /// collide.
+    /// Computes the number of the `count`-th connection that a shard has accepted. These numbers are
+    /// even and those of outbound connections are odd, so the two never collide.
     #[must_use]
-    pub const fn number(count: u64, shard: (u16, u16), accepted: bool) -> u64 {
-        let (shard, shards) = shard;
-        let index = count.wrapping_mul(shards as u64).wrapping_add(shard as u64);
-        index.wrapping_mul(2).wrapping_add(!accepted as u64)
+    pub const fn number(count: u64, shard: ShardPosition) -> u64 {
+        let index = count
+            .wrapping_mul(shard.of as u64)
+            .wrapping_add(shard.index as u64);
+        index.wrapping_mul(2)
     }
 
     /// Whether this is an outbound connection, which is opened on demand.
@@ -198,17 +217,20 @@ impl FlowId {
 }
 
 impl Flow {
-    /// Creates the flow of an outbound connection from `member` to `remote`. `listener` is a
-    /// listener's index, transport and advertised address. `name` is the domain that was resolved,
-    /// which the server's certificate must match (RFC 5922 7.2).
+    /// Creates the flow of an outbound connection from `member` to `remote`. `name` is the domain
+    /// that was resolved, which the server's certificate must match (RFC 5922 7.2).
     #[must_use]
     pub fn ours(
         member: MemberId,
-        listener: (u16, Transport, Arc<str>),
+        listener: OutboundListener,
         remote: SocketAddr,
         name: &str,
     ) -> Self {
-        let (listener, transport, advertise) = listener;
+        let OutboundListener {
+            index,
+            transport,
+            advertise,
+        } = listener;
         let tls_name = transport.is_secure().then(|| name.to_ascii_lowercase());
         let proven = TlsIdentity {
             tls_names: tls_name.into_iter().collect(),
@@ -231,7 +253,7 @@ impl Flow {
         Self {
             connection: Some(connection.into()),
             ingress: member.node,
-            listener,
+            listener: index,
             remote,
             advertise,
         }
@@ -256,7 +278,11 @@ impl Flow {
                     node: self.ingress,
                     incarnation: connection.life,
                 };
-                let listener = (self.listener, connection.transport, self.advertise.clone());
+                let listener = OutboundListener {
+                    index: self.listener,
+                    transport: connection.transport,
+                    advertise: self.advertise.clone(),
+                };
                 let name = connection.proven.tls_names.first();
                 Self::ours(member, listener, remote, name.map_or("", String::as_str))
             }
@@ -307,7 +333,11 @@ mod tests {
         };
         let [server_a, server_b] =
             ["192.0.2.1:5061", "192.0.2.2:5061"].map(|text| text.parse().unwrap());
-        let by = |transport, advertise: &str| (0, transport, Arc::from(advertise));
+        let by = |transport, advertise: &str| OutboundListener {
+            index: 0,
+            transport,
+            advertise: Arc::from(advertise),
+        };
         let flow = Flow::ours(
             member("n1"),
             by(Transport::Tls, "a"),
@@ -362,11 +392,16 @@ mod tests {
         for shards in [1, 3] {
             let mut seen = std::collections::BTreeSet::new();
             for count in 0..10 {
-                for (shard, accepted) in
-                    (0..shards).flat_map(|shard| [(shard, true), (shard, false)])
-                {
-                    let number = Connection::number(count, (shard, shards), accepted);
-                    assert!(seen.insert(number), "{count} {shard} {accepted}");
+                for shard in 0..shards {
+                    let number = Connection::number(
+                        count,
+                        ShardPosition {
+                            index: shard,
+                            of: shards,
+                        },
+                    );
+                    assert!(seen.insert(number), "{count} {shard}");
+                    assert!(!is_outbound(number));
                     let connection = Connection {
                         transport: Transport::Tcp,
                         life: Incarnation::default(),

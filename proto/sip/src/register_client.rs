@@ -329,16 +329,15 @@ impl RegisterClient {
     }
 
     /// Handles the final response to a request sent on `flow`. `is_member` tests whether a
-    /// `host:port` belongs to a cluster member. `timing` is a random number for the refresh jitter,
-    /// and the current time.
+    /// `host:port` belongs to a cluster member. `random` selects the jitter of the refresh.
     pub fn on_response(
         &mut self,
         response: &Message,
         flow: &Flow,
         is_member: impl Fn(&str) -> bool,
-        timing: (u64, Instant),
+        random: u64,
+        now: Instant,
     ) -> RegisterAction {
-        let (random, now) = timing;
         self.responses = self.responses.saturating_add(1);
         let status = response.status().unwrap_or_default();
         let may_retry = self.responses < REQUESTS_MAX;
@@ -593,7 +592,7 @@ mod tests {
             let response = Message::parse(response.build().unwrap()).unwrap();
             let ours = |host: &str| host.starts_with("192.0.2.");
             let client = &mut self.client;
-            let next = client.on_response(&response, &flow(), ours, (0, self.now));
+            let next = client.on_response(&response, &flow(), ours, 0, self.now);
             if next == Again {
                 self.request = next_request(client);
             }

@@ -3,7 +3,7 @@
 
 use std::fmt::Display;
 
-use callring_proto::base::flow::{Connection, Flow, TlsIdentity, Transport};
+use callring_proto::base::flow::{Connection, Flow, ShardPosition, TlsIdentity, Transport};
 use callring_proto::base::rng;
 use callring_proto::io::{FlowEnd, Input};
 use callring_proto::sip::framing::{Framed, StreamFramer};
@@ -16,7 +16,7 @@ pub fn accepted_flow(udp: Flow, number: u64, transport: Transport, proven: TlsId
     let connection = Connection {
         transport,
         life: member(0).incarnation,
-        number: Connection::number(number, (0, 1), true),
+        number: Connection::number(number, ShardPosition { index: 0, of: 1 }),
         local: "192.0.2.1:5060".parse().unwrap(),
         proxied: false,
         proven,

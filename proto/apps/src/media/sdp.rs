@@ -35,12 +35,11 @@ pub(crate) fn answer_for(last_sdp: &[u8], offer: &[u8]) -> Option<String> {
         }
 
         // RFC 3264 6.1
-        let (sends, receives) = ours.flows(own);
-        let (they_send, they_receive) = theirs.flows(offered);
-        let will_send = sends && they_receive;
-        let will_receive = receives && they_send;
+        let (ours, theirs) = (ours.direction_of(own), theirs.direction_of(offered));
+        let will_send = ours.sends() && theirs.receives();
+        let will_receive = ours.receives() && theirs.sends();
         let is_newly_disabled = own.is_enabled() && !offered.is_enabled();
-        if will_send != sends || will_receive != receives || is_newly_disabled {
+        if will_send != ours.sends() || will_receive != ours.receives() || is_newly_disabled {
             own.lines
                 .retain(|line| !DIRECTIONS.contains(&line.as_str()));
             own.lines
@@ -71,7 +70,7 @@ pub(crate) fn is_equivalent(received: &[u8], current: &str) -> bool {
     let is_same_stream = |before: &Stream, after: &Stream| {
         !after.is_enabled()
             || (before.port == after.port
-                && old.flows(before) == new.flows(after)
+                && old.direction_of(before) == new.direction_of(after)
                 && matches_kind_and_codec(after, before))
     };
     // Of the current lines with a prefix, the side must have received at least one.
@@ -101,8 +100,7 @@ pub(crate) fn is_hold(offer: &[u8]) -> bool {
         return false;
     };
 
-    let (_, receives) = offer.flows(audio);
-    !receives
+    !offer.direction_of(audio).receives()
 }
 
 /// Returns a UA's SDP with every stream in both directions, as it was before a hold.

@@ -98,7 +98,11 @@ fn request_that_moves_to_another_member_names_it_in_via() {
         node: flow().ingress,
         incarnation: Incarnation::default(),
     };
-    let listener = (0, Transport::Tcp, "192.0.2.2".into());
+    let listener = OutboundListener {
+        index: 0,
+        transport: Transport::Tcp,
+        advertise: "192.0.2.2".into(),
+    };
     leg.move_to_registered_flow(&Flow::ours(member, listener, flow().remote, ""), now);
     let moved = sent(&mut leg, now).remove(0);
     let via = moved.header_named("Via").unwrap();

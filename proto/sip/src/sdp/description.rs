@@ -5,6 +5,7 @@
 //! such as an answer with its offer. That restores the order and number of streams that RFC 3264
 //! requires when a UA has omitted some.
 
+use super::Direction;
 use std::fmt;
 
 /// The maximum number of streams that are matched with each other, which takes quadratic time.
@@ -163,10 +164,10 @@ impl Description {
             .any(|line| line.starts_with(prefix))
     }
 
-    /// Returns the stream's direction as `(sends, receives)`, from the view of the side that wrote
+    /// Returns the stream's direction, from the view of the side that wrote
     /// this SDP.
     #[must_use]
-    pub fn flows(&self, stream: &Stream) -> (bool, bool) {
+    pub fn direction_of(&self, stream: &Stream) -> Direction {
         let attribute = stream
             .lines
             .iter()
@@ -176,7 +177,7 @@ impl Description {
 
         let sends = matches!(attribute, None | Some("a=sendrecv" | "a=sendonly"));
         let receives = matches!(attribute, None | Some("a=sendrecv" | "a=recvonly"));
-        (sends, receives)
+        Direction::of(sends, receives)
     }
 
     /// Returns for each stream of `layout` the index of the corresponding stream here. RFC 3264

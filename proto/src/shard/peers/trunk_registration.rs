@@ -491,7 +491,7 @@ impl Trunk {
         };
         let random = cx.ids.random();
         let action =
-            registrant.on_response(response, &pending.flow, is_member_address, (random, now));
+            registrant.on_response(response, &pending.flow, is_member_address, random, now);
         if action != RegisterAction::Again {
             cx.stats.count_duty(DutyKind::Register, status < 300);
         }

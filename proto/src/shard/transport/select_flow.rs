@@ -21,7 +21,7 @@ use crate::shard::config::Scope;
 use callring_app::internal_dialog::{self, is_internal};
 use callring_app::pbx_rules::PbxRules;
 use callring_app::{Apps, PeerRules, PeerTable};
-use callring_base::flow::{Flow, Transport, host_of};
+use callring_base::flow::{Flow, OutboundListener, Transport, host_of};
 use callring_base::ids::{CallId, MemberId, NodeId};
 use callring_cluster::view::{MemberInfo, Role};
 use callring_sip::dialog::{Dialog, dialog_target, next_hop_uri};
@@ -852,7 +852,11 @@ fn outbound_flow(
     });
 
     let (index, (_, advertise)) = fitting.next()?;
-    let listener = (index, transport, advertise);
+    let listener = OutboundListener {
+        index,
+        transport,
+        advertise,
+    };
     Some(Flow::ours(member, listener, address, to.name))
 }
 

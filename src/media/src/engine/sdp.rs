@@ -365,10 +365,10 @@ impl EndpointSdp {
             targets(&lines, port)?
         };
 
-        let (sends, receives) = sdp.flows(stream);
+        let direction = sdp.direction_of(stream);
         let mode = StreamMode {
-            sends,
-            listens: receives && !targets[0].ip().is_unspecified(),
+            sends: direction.sends(),
+            listens: direction.receives() && !targets[0].ip().is_unspecified(),
             has_events: payload_types.len() > 1,
         };
 

@@ -29,7 +29,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 
-use callring_proto::base::flow::{Connection, Flow, TlsIdentity};
+use callring_proto::base::flow::{Connection, Flow, ShardPosition, TlsIdentity};
 use callring_proto::base::ids::MemberId;
 use callring_proto::io::FlowEnd;
 use callring_proto::sip::locator::Sealer;
@@ -174,7 +174,13 @@ impl ConnectionContext {
             // The connection belongs to this incarnation of the node.
             life: self.me.incarnation,
             // The last argument marks the number as that of an accepted connection.
-            number: Connection::number(count_of_shard, (shard, shards), true),
+            number: Connection::number(
+                count_of_shard,
+                ShardPosition {
+                    index: shard,
+                    of: shards,
+                },
+            ),
             local,
             proxied,
             proven,
