@@ -1,6 +1,6 @@
 //! Tests of a leg through its public methods.
 
-use callring_base::flow::Transport;
+use callring_base::flow::{OutboundListener, Transport};
 use callring_base::ids::{Incarnation, MemberId};
 use callring_base::time::Duration;
 
