@@ -175,10 +175,15 @@ impl<A: App> AnyApp for A {
     }
 
     fn encode(&self, state: &(dyn Any + Send)) -> Vec<u8> {
-        state
-            .downcast_ref::<A::State>()
-            .and_then(|state| postcard::to_stdvec(state).ok())
-            .unwrap_or_default()
+        let Some(state) = state.downcast_ref::<A::State>() else {
+            return Vec::new();
+        };
+
+        postcard::to_stdvec(state).unwrap_or_else(|error| {
+            let app = std::any::type_name::<A>();
+            tracing::warn!(app, %error, "cannot serialise a call's state; a takeover will lose it");
+            Vec::new()
+        })
     }
 
     fn describe(&self, state: &(dyn Any + Send)) -> String {

@@ -146,7 +146,8 @@ impl<S> SharedName<'_, '_, S> {
 
     fn submit(self, id: TaskId, change: Option<Change>) {
         let name = self.name.to_owned();
-        let payload = postcard::to_stdvec(&SharedRequest { name, change }).unwrap_or_default();
+        let payload = postcard::to_stdvec(&SharedRequest { name, change })
+            .expect("writing to a Vec cannot fail");
         self.call.run_task(id, Task::new(FUNCTION, payload));
     }
 }

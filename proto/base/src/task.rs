@@ -107,8 +107,9 @@ impl Post {
     /// Serialises this as a task payload.
     #[must_use]
     pub fn payload(&self) -> Bytes {
-        // Serialising a string and bytes cannot fail.
-        postcard::to_stdvec(self).unwrap_or_default().into()
+        postcard::to_stdvec(self)
+            .expect("writing to a Vec cannot fail")
+            .into()
     }
 
     /// Deserialises a task payload. Returns `None` if it is not a `Post`.
