@@ -3,9 +3,6 @@
 //! A `Call` exists for one event. Its queries read a [`CallContext`], and its actions only append a
 //! [`Command`], which callring executes after the event. An application therefore does no IO, and
 //! never sees the effect of its own commands within the same event.
-//!
-//! A *leg* is one SIP dialog of the call. The call's *owner* is the cluster member that runs it. A
-//! *peer* is a trunk or another configured endpoint.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,9 +1,8 @@
 //! Type-erased applications, as the shard runs them, and the versioned encoding of their state.
 //!
-//! A node runs several applications with different state types. [`AnyApp`] lets the *shard*, the
-//! worker thread that runs a call, hold each call's state as a `dyn Any`. The blanket
-//! implementation downcasts the state again. The state is encoded into the call's *record*, which
-//! is replicated to other nodes.
+//! A node runs several applications with different state types. [`AnyApp`] lets the shard hold each
+//! call's state as a `dyn Any`. The blanket implementation downcasts the state again. The state is
+//! encoded into the call's record.
 
 use std::any::Any;
 

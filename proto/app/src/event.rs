@@ -1,7 +1,4 @@
 //! The events that an application receives.
-//!
-//! A call's *owner* is the cluster member that currently runs it, and a *leg* is one of the call's
-//! SIP dialogs.
 
 use bytes::Bytes;
 use callring_base::task::{TaskError, TaskId, TaskOutcome};

@@ -9,8 +9,7 @@ use callring_base::flow::Flow;
 use callring_base::ids::{CallId, NodeId};
 use callring_sip::Uri;
 
-/// The marker address. No endpoint and no listener has the broadcast address. If a member of an
-/// earlier release, which lacks internal dialogs, sends a datagram there, the kernel refuses it.
+/// The marker address. No endpoint and no listener has the broadcast address.
 const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::BROADCAST), 5060);
 const ADVERTISED: &str = "255.255.255.255:5060";
 

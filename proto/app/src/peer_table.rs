@@ -1,10 +1,9 @@
 //! The peer table: call counts, call rates and address health of the configured peers. It enforces
 //! `max_calls` and `max_cps`.
 //!
-//! A *peer* is a trunk or another configured endpoint, never a node of the cluster. A *shard* is a
-//! worker thread of a node. Each shard has its own table, and the limits apply to the whole
-//! cluster. The shards therefore exchange reports: [`PeerTable::tell`] produces this shard's, and
-//! [`PeerTable::on_news`] takes the merged reports of the others.
+//! Each shard has its own table, and the limits apply to the whole cluster. The shards therefore
+//! exchange reports: [`PeerTable::tell`] produces this shard's, and [`PeerTable::on_news`] takes
+//! the merged reports of the others.
 //!
 //! Counts cannot drift, because no shard keeps a running total for the others. The local count
 //! covers the calls that this shard runs, and a call's replicated record names its peers, so its

@@ -1,9 +1,6 @@
 //! The registry of a node's applications. It selects the application for a new call, and looks one
 //! up by name when this node takes a call over from another. A call keeps its application when its
-//! *owner*, the cluster member that runs it, changes.
-//!
-//! A *peer* is a trunk or another configured endpoint, never a node. A *server* is one address of a
-//! peer, such as one machine of a PBX.
+//! owner changes.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;

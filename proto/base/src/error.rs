@@ -1,7 +1,4 @@
 //! Errors from originating a call and from sending a signal to a call.
-//!
-//! A *signal* is a message from outside to a call's application. It is delivered on the call's
-//! *owner*, the cluster member that runs the call. A *shard* is a worker thread of a node.
 
 use std::net::SocketAddr;
 

@@ -2,9 +2,8 @@
 //! order.
 //!
 //! A member is a node name *and* an incarnation, so that a restarted node is not mistaken for its
-//! earlier run (PROTOCOL.md rule 1). Two copies of a call's replicated state, its *record*, are
-//! ordered by (epoch, owner, version), so that all members select the same copy as the newer one
-//! (rule 2).
+//! earlier run (PROTOCOL.md rule 1). Two copies of a call's record are ordered by (epoch, owner,
+//! version), so that all members select the same copy as the newer one (rule 2).
 
 use std::fmt;
 use std::hash::Hasher as _;
@@ -170,7 +169,7 @@ impl CallId {
         }
     }
 
-    /// The index of the *shard* (worker thread) that handles this call on a node with `shards`
+    /// The index of the shard that handles this call on a node with `shards`
     /// shards.
     #[must_use]
     pub fn shard(self, shards: u16) -> u16 {

@@ -1,9 +1,7 @@
 //! The limits and timer values of the protocol core, each with its unit and what happens when it is
 //! exceeded.
 //!
-//! A *shard* is a worker thread of a node, with calls of its own. A call's *owner* is the cluster
-//! member that runs it, and its *record* is the state that the owner sends to the *replicas*. A
-//! *frame* is a message between members.
+//! A *frame* is a message between members.
 
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
 //! Configured peers (mostly trunks), and the reports that members exchange about them.
 //!
-//! A *peer* is never a node of the cluster. [`PeerRules`] is a peer's configuration, and a *server*
-//! is one address of a peer. A [`PeerReportMap`] carries the load and health of peers and servers
-//! between the *shards* (worker threads) of all members, and [`merge_reports`] combines several of
-//! those maps.
+//! A *peer* is a trunk or another configured endpoint, and never a node of the cluster.
+//! [`PeerRules`] is a peer's configuration, and a *server* is one address of a peer. A
+//! [`PeerReportMap`] carries the load and health of peers and servers between the shards of all
+//! members, and [`merge_reports`] combines several of those maps.
 
 mod drain;
 mod port_check;

@@ -17,8 +17,7 @@ pub enum SourcePinning {
     None,
 }
 
-/// The resource quotas of a node. Large call limits are divided evenly among its *shards* (worker
-/// threads). A *peer* is a trunk or another configured endpoint.
+/// The resource quotas of a node. Large call limits are divided evenly among its shards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Quotas {

@@ -1,7 +1,7 @@
 //! The layout in which members gossip a [`PeerReportMap`]: a list of named [`PeerReport`]s.
 //!
-//! A peer's entry has the peer's name. Every other entry has a name that begins with a tab, which no
-//! peer's does, and uses one field of the report:
+//! A peer's entry has the peer's name. Every other entry has a name that begins with a tab, which
+//! no peer's does, and uses one field of the report:
 //!
 //! | Entry | Name after the tab | Field |
 //! |---|---|---|

@@ -1,6 +1,6 @@
 //! Durable tasks: work that the runtime executes outside the sans-IO protocol core. The payload is
-//! stored in the call's replicated *record*. After a failover, the call's next *owner* (the member
-//! that runs it) therefore restarts the task.
+//! stored in the call's record. After a failover, the call's next owner therefore restarts the
+//! task.
 
 use std::fmt;
 use std::sync::Arc;

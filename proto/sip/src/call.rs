@@ -1,8 +1,6 @@
 //! `SipCall`: all legs of a call as one value.
 //!
-//! A *leg* is one dialog with its transactions. One cluster member runs the call, and replicates
-//! snapshots of the legs in the call's *record*, from which another member can take over. To *dial*
-//! is to send the initial INVITE of an outgoing leg.
+//! One cluster member runs the call, and replicates snapshots of the legs in the call's record.
 //!
 //! The call matches each message to a leg by transaction, tags and branch; the leg processes it. A
 //! forked outgoing INVITE may create several dialogs, each a leg (RFC 3261 12.1.2), and the first
@@ -727,14 +725,14 @@ pub struct OtherLegsSnapshot {
     next: u16,
 }
 
-/// The IDs of the first [`LegEntry`] in a record. The format is frozen.
+/// The IDs of the first [`LegEntry`] in a record.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct FirstLegIds {
     id: LegId,
     root: LegId,
 }
 
-/// A further [`LegEntry`] in a record. The format is frozen.
+/// A further [`LegEntry`] in a record.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct LegEntrySnapshot {
     id: LegId,

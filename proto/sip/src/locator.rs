@@ -2,11 +2,10 @@
 //!
 //! Any node of the cluster may receive a message, and must find its call. Every local tag and
 //! branch is therefore a *sealed* token: it is encrypted and authenticated with the cluster key,
-//! and bound to the Call-ID of its dialog (*leg*). It contains the *call key*, which is the
-//! cluster's own ID for the call ([`CallId`], not the SIP Call-ID), and a hint at the *owner*, the
-//! node that runs the call. Any member can open a token without a lookup. An observer can neither
-//! identify a node nor correlate the two legs of a B2BUA call. A token that is forged, or was made
-//! for another dialog or purpose, fails to open.
+//! and bound to the Call-ID of its leg. It contains the *call key*, which is the cluster's own ID
+//! for the call ([`CallId`], not the SIP Call-ID), and a hint at the owner. Any member can open a
+//! token without a lookup. An observer can neither identify a node nor correlate the two legs of a
+//! B2BUA call. A token that is forged, or was made for another dialog or purpose, fails to open.
 //!
 //! ```text
 //! plaintext   call key 16 | owner hint 2 | random 5                big-endian, 23 bytes

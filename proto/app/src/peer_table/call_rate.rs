@@ -1,6 +1,5 @@
 //! Enforces a peer's cluster-wide `max_cps` on one shard.
 //!
-//! A *peer* is a trunk or another configured endpoint, and a *shard* is a worker thread of a node.
 //! Each shard reports its *demand*: its call attempts per second, including rejected ones. From the
 //! demand of the others, a shard computes its fair share of the limit. It enforces that share with
 //! a sliding window over the start times of the calls that it has admitted.
@@ -122,7 +121,7 @@ pub(super) fn fair_share(limit: u32, rates: &[u32]) -> Rate {
 
     let mut remaining = limit.max(1);
     let mut sharers = 1 + u32::try_from(rates.len()).unwrap_or(u32::MAX - 1);
-    // A shard that needs no more than an equal share keeps its rate, and the rest is divided anew.
+    // A shard that needs no more than an equal share keeps its rate, and the rest is divided again.
     for rate in rates {
         if rate > remaining / sharers {
             break;

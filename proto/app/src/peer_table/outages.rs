@@ -52,7 +52,7 @@ impl Phase {
 /// Why a substitution is in force.
 #[derive(Clone, Copy, Debug)]
 enum SubstitutionState {
-    /// A shard (a worker thread of any node) reports users that are registered at the substitute
+    /// A shard of any node reports users that are registered at the substitute
     /// but not at the preferred server.
     Needed,
     /// No shard reports users that need the substitution, but a member has failed recently. See

@@ -1,10 +1,8 @@
 //! The cluster-wide state of the individual servers of peers: call counts, drains, missed pings and
 //! waiting redials.
 //!
-//! A *peer* is a trunk or another configured endpoint, and a *server* is one of its addresses. A
-//! *redial* replaces a call's outgoing leg whose server was lost. The *shards* (worker threads) of
-//! all nodes exchange this state in their peer reports, as [`Counters`], drain settings and
-//! [`TimedAddresses`].
+//! The shards of all nodes exchange this state in their peer reports, as [`Counters`], drain
+//! settings and [`TimedAddresses`].
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,7 +1,7 @@
 //! A cluster-wide set of addresses, each of which stays in it for a period.
 //!
-//! The *shard* (worker thread) that has added an address reports it to all other shards until the
-//! period ends, so clocks need not agree. If that shard's node fails, the period ends early.
+//! The shard that has added an address reports it to all other shards until the period ends, so
+//! clocks need not agree. If that shard's node fails, the period ends early.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

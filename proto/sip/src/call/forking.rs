@@ -7,8 +7,6 @@
 //!
 //! A response that no leg takes may still need an ACK, a BYE or a CANCEL. The code that calls
 //! [`SipCall::on_response`] sends those, as the returned [`ResponseDisposition`] directs.
-//!
-//! In the names below, a *dial* is the initial INVITE of an outgoing leg.
 
 use super::{LegEntry, ResponseDisposition, SipCall, dialog_hash};
 use crate::effect::{EndCause, LegId};

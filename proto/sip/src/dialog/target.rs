@@ -1,9 +1,9 @@
 //! Next-hop selection for in-dialog requests: RFC 3261 12.2.1.1, and RFC 3263 4 for IP literals.
 //!
 //! RFC 3261 sends a request to the first route, or else to the remote target. That address is often
-//! unusable, so the dialog's current *flow* (its connection, or pair of UDP addresses) is kept if
-//! the peer is behind a NAT, opened the connection itself or uses TLS. It is also kept if the next
-//! hop is a host name, because this module performs no DNS lookups.
+//! unusable, so the dialog's current flow is kept if the peer is behind a NAT, opened the
+//! connection itself or uses TLS. It is also kept if the next hop is a host name, because this
+//! module performs no DNS lookups.
 
 use std::net::SocketAddr;
 

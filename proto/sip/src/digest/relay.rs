@@ -6,7 +6,7 @@
 //! the endpoint echoes (RFC 7616 3.3). From the mark, any member learns which server has issued the
 //! nonce, and that the sender has received the challenge at its source address. The digest does not
 //! cover `opaque`, so the mark can be removed again. For an endpoint that omits `opaque`, each
-//! *shard* (worker thread) remembers the challenges that it has recently forwarded.
+//! shard remembers the challenges that it has recently forwarded.
 
 use std::collections::BTreeMap;
 use std::hash::{Hash as _, Hasher as _};

@@ -2,10 +2,9 @@
 //!
 //! The peer sends its ACK to the Contact in our 2xx. If that is the address of a cluster member
 //! that has since died (SIP.md S1.1), the ACK is lost, and RFC 3261 13.3.1.4 would end a working
-//! call after 64*T1. The *successor*, which is the member that takes the call over, therefore puts
-//! its own Contact in each retransmission, and probes the peer before it ends the call. Dead
-//! addresses are detected outside this file. Whether the ACK may have been misrouted is not
-//! replicated: the next successor determines it again.
+//! call after 64*T1. The successor therefore puts its own Contact in each retransmission, and
+//! probes the peer before it ends the call. Dead addresses are detected outside this file. Whether
+//! the ACK may have been misrouted is not replicated: the next successor determines it again.
 //!
 //! A *probe* is an UPDATE or re-INVITE whose outcome shows whether the peer has the session. The
 //! peer is also probed if it has reconnected, or if no member was running the call when the ACK was
@@ -96,7 +95,7 @@ impl Pending2xx {
     }
 }
 
-/// A [`Pending2xx`] in the call's replicated state. The format is frozen.
+/// A [`Pending2xx`] in the call's replicated state.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct UnackedTxSnapshot {
     cseq: u32,
@@ -123,7 +122,7 @@ pub(super) enum AckWait {
 pub(super) struct ProbePolicy {
     /// Whether a probe is allowed at all.
     pub(super) may_probe: bool,
-    /// Whether retransmission of the 2xx starts anew while the probe runs.
+    /// Whether retransmission of the 2xx restarts while the probe runs.
     pub(super) keeps_2xx: bool,
 }
 

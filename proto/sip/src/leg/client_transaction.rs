@@ -1,9 +1,9 @@
 //! One client transaction of a leg, including the ACK for an INVITE's 2xx (RFC 3261 13.2.2.4,
 //! 17.1).
 //!
-//! A transaction exists before its request is sent, because the request must first be *released* by
-//! the [gate](crate::effect), which can hold it until the call's state is replicated. Only then
-//! does its RFC 3261 state machine start. Two queries are easily confused:
+//! A transaction exists before its request is sent, because the request must first be released by
+//! the [gate](crate::effect). Only then does its RFC 3261 state machine start. Two queries are
+//! easily confused:
 //!
 //! - *unanswered*: there is no final response yet, whether or not the request has been sent.
 //! - *open*: it is unanswered, and the leg has not given up on its outcome.
@@ -129,7 +129,7 @@ pub(super) struct ClientTx {
     pub(super) kind: ClientKind,
 }
 
-/// A non-INVITE [`ClientTx`] in the call's replicated state. The format is frozen.
+/// A non-INVITE [`ClientTx`] in the call's replicated state.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct ClientTxSnapshot {
     pub(super) key: ClientKey,
@@ -139,7 +139,7 @@ pub(super) struct ClientTxSnapshot {
     machine: Option<ClientNonInviteSnapshot>,
 }
 
-/// An INVITE [`ClientTx`] in the call's replicated state. The format is frozen.
+/// An INVITE [`ClientTx`] in the call's replicated state.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct InviteTxSnapshot {
     key: ClientKey,

@@ -1,13 +1,11 @@
 //! The client transactions of a leg (RFC 3261 9.1, 13.2.2.4, 17.1).
 //!
-//! A request is *queued* at the [gate](crate::effect) when its transaction begins. The gate can
-//! hold it until the call's state is replicated, and it is sent when the gate *releases* it. It is
-//! *open* while the leg awaits its final response.
+//! A request is queued at the [gate](crate::effect) when its transaction begins. It is *open* while
+//! the leg awaits its final response.
 //!
-//! The list also stores the ACK for each 2xx, and moves requests to another flow (transport path)
-//! when a connection is lost, or when another cluster member takes the call over from its previous
-//! *owner*, the member that ran it. The methods change only the list and the outbox. They return
-//! outcomes for the leg to interpret.
+//! The list also stores the ACK for each 2xx, and moves requests to another flow when a connection
+//! is lost, or when another cluster member takes the call over from its previous owner. The methods
+//! change only the list and the outbox. They return outcomes for the leg to interpret.
 
 use std::sync::Arc;
 

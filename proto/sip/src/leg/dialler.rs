@@ -8,10 +8,6 @@
 //! with the same INVITE. It moves on after a 503, or if a target is *silent*: it has sent no
 //! response at all in time. A late 2xx from an earlier target creates an unwanted dialog, and a
 //! late provisional response triggers a CANCEL (`SipCall::on_response`).
-//!
-//! An outgoing message is *queued* at the [gate](crate::effect), which can hold it until the state
-//! that it depends on is replicated. It is sent when the gate *releases* it. A *record* is the
-//! call's replicated state.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -1,12 +1,11 @@
 //! Flow failure and recovery: a leg whose peer has lost its connection (FLOWS.md F4.4, F5).
 //!
 //! The call stays up and our requests wait for a new connection. A timeout caused by the missing
-//! connection does not end the call; only the session timer does. The shard, which is the worker
-//! thread that runs the call, reports lost connections. This state is not replicated: a cluster
-//! member that takes the call over detects the loss itself.
+//! connection does not end the call; only the session timer does. The shard reports lost
+//! connections. This state is not replicated: a cluster member that takes the call over detects the
+//! loss itself.
 //!
-//! A *flow* is the transport path to the peer: a connection, or a pair of UDP addresses. An
-//! *outbound* connection is one that we open to the peer in place of the lost one.
+//! An *outbound* connection is one that we open to the peer in place of the lost one.
 
 use crate::dialog::Dialog;
 use crate::transaction::timer::after;

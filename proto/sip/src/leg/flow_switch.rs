@@ -1,7 +1,6 @@
 //! Moves a leg's transactions from a lost connection to another flow (FLOWS.md F2.3, F5).
 //!
-//! A *flow* is the transport path to the peer: a connection, or a pair of UDP addresses. A
-//! connection is *inbound* if the peer opened it, and *outbound* if we did (`is_ours`). While an
+//! A connection is *inbound* if the peer opened it, and *outbound* if we did (`is_ours`). While an
 //! inbound connection is lost, an outbound one may stand in for it. When the peer reconnects, the
 //! pending requests, the responses, our ACKs and our unacknowledged 2xx all move to the new
 //! connection.

@@ -11,8 +11,6 @@
 //! drops their timers together. Its methods coordinate those components. A missing ACK may trigger
 //! a *probe*, which is a refresh (an UPDATE or re-INVITE) that tests whether the peer has the
 //! session. A failed probe or an expired session requests a BYE.
-//!
-//! A *leg* is one dialog of a call, and the *peer* is the user agent at its other end.
 
 use super::await_ack::{AckTimeout, AckWait, MissingAck, ProbePolicy};
 use super::client_transaction::{ClientOutcome, ClientTx, branch_hash};

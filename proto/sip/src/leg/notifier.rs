@@ -6,8 +6,8 @@
 //! covers any changes in between. [`Notifier`] returns a rejection for a request that it cannot
 //! accept.
 //!
-//! A 2xx to a SUBSCRIBE takes effect when it is sent. Before that, it is *queued* at the
-//! [gate](crate::effect) until the gate *releases* it.
+//! A 2xx to a SUBSCRIBE takes effect when it is sent. Before that, it is queued at the
+//! [gate](crate::effect) until the gate releases it.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -4,9 +4,6 @@
 //! or a call that may have [`ReferSubscriptions`] in its dialog. Those two supply the content of
 //! each NOTIFY. [`Subscriptions`] dispatches to whichever applies, and holds what they share: the
 //! earliest time for the next NOTIFY, and the retries after transient failures.
-//!
-//! A NOTIFY is *owed* from when it is needed until it is built. A 2xx is *released* when it is
-//! sent, which may be only after the call's state has been replicated.
 
 use std::borrow::Cow;
 

@@ -1,14 +1,13 @@
 //! Our reliable provisional responses, and the 2xx that waits for their PRACK (RFC 3262 3, 5).
 //!
 //! Only one is in flight at a time, which keeps them in order; the others wait, already built and
-//! numbered. The call's *record*, which is its replicated state, holds the last RSeq and all
-//! unacknowledged responses.
+//! numbered. The call's record holds the last RSeq and all unacknowledged responses.
 //!
 //! A 2xx must not overtake a provisional response with SDP, or cross an unanswered offer. The
 //! application's reply is then *held* here, and the leg builds it when nothing blocks it.
 //!
-//! Holding a 2xx is separate from the [gate](crate::effect), at which a built response is *queued*
-//! until the record is replicated. The response is sent when the gate *releases* it.
+//! Holding a 2xx is separate from the [gate](crate::effect), at which a built response is queued
+//! until the record is replicated.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -106,7 +105,7 @@ impl ReliableResponse {
     }
 }
 
-/// A [`ReliableResponse`] in a record. The format is frozen.
+/// A [`ReliableResponse`] in a record.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct ReliableSnapshot {
     cseq: u32,
@@ -117,7 +116,7 @@ pub(super) struct ReliableSnapshot {
     progress: ProgressSnapshot,
 }
 
-/// A [`ReliableState`] in a record. The format is frozen.
+/// A [`ReliableState`] in a record.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 enum ProgressSnapshot {
     Waiting,
@@ -125,7 +124,7 @@ enum ProgressSnapshot {
     Late,
 }
 
-/// The last RSeq that was used for an INVITE. The format is frozen.
+/// The last RSeq that was used for an INVITE.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct LastRseq {
     /// The INVITE's CSeq.
@@ -133,8 +132,7 @@ pub(super) struct LastRseq {
     rseq: u32,
 }
 
-/// A 2xx that is held until a PRACK (RFC 3262 3) or the answer to another offer. The format is
-/// frozen.
+/// A 2xx that is held until a PRACK (RFC 3262 3) or the answer to another offer.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct HeldSuccess {
     /// The INVITE's CSeq.

@@ -5,9 +5,6 @@
 //! that we accept, and the subscriber for one that we send. The application carries out the
 //! transfer and reports its progress as status lines, which wait here until a NOTIFY carries them.
 //! Methods return a rejection for a request that they cannot accept.
-//!
-//! A 2xx is *released* when it is sent, which may be only after the call's *record*, its replicated
-//! state, has been updated.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

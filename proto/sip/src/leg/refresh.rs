@@ -2,8 +2,8 @@
 //!
 //! A refresh is an UPDATE without SDP if the peer allows UPDATE, otherwise a re-INVITE with the
 //! last SDP, byte for byte (RFC 3261 14.1, RFC 3311 5.1). A *target refresh* gives the peer the
-//! Contact of the call's new *owner*, the cluster member that has taken the call over. Whether one
-//! is needed is decided outside the leg. A *session refresh* restarts the session timer.
+//! Contact of the call's new owner. Whether one is needed is decided outside the leg. A *session
+//! refresh* restarts the session timer.
 //!
 //! Either request does both jobs, so [`Refresher`] schedules at most one, and a target refresh has
 //! precedence. It retries after glare and transient failures, and falls back to a re-INVITE if the

@@ -2,9 +2,8 @@
 //! 12.2.1.1, RFC 3263).
 //!
 //! If the 2xx names a new host in Contact or Record-Route, the ACK waits for the lookup while the
-//! callee retransmits. The shard, which is the worker thread that runs the call, performs the
-//! lookup. This state is not replicated: a cluster member that takes the call over meanwhile uses
-//! the INVITE's flow (transport path).
+//! callee retransmits. The shard performs the lookup. This state is not replicated: a cluster
+//! member that takes the call over meanwhile uses the INVITE's flow.
 
 use crate::dialog::{Dialog, dialog_target, next_hop_uri};
 use crate::resolve::Target;

@@ -6,8 +6,7 @@
 //! session timer. The handler only updates state. The leg then builds the ACK and dispatches the
 //! request's outcome.
 //!
-//! A *leg* is one dialog of a call, and the *peer* is the user agent at its other end. The `Dial`
-//! purpose marks the initial INVITE of an outgoing leg.
+//! The `Dial` purpose marks the initial INVITE of an outgoing leg.
 
 use super::client_transaction::{ClientTx, RequestPurpose};
 use super::client_transactions::ClientTransactions;

@@ -1,13 +1,13 @@
 //! The server transactions of a leg: their response state and response flows (RFC 3261 17.2).
 //!
-//! A request is *open* until its final response is chosen. That response is then *queued* for the
-//! [gate](crate::effect), and reaches the RFC 3261 state machine only when the gate *releases* it,
-//! which can wait until the call's *record* (its replicated state) is up to date. A snapshot stores
-//! a queued response as sent, so that a cluster member that takes the call over can retransmit it.
+//! A request is *open* until its final response is chosen. That response is then queued for the
+//! [gate](crate::effect), and reaches the RFC 3261 state machine only when the gate releases it,
+//! which can wait until the call's record is up to date. A snapshot stores a queued response as
+//! sent, so that a cluster member that takes the call over can retransmit it.
 //!
-//! Each transaction has its own flow (transport path) for responses. That flow follows the latest
-//! retransmission of the request, and is replaced when a connection is lost. The methods change
-//! only the list and the outbox, and do not interpret requests or responses.
+//! Each transaction has its own flow for responses. That flow follows the latest retransmission of
+//! the request, and is replaced when a connection is lost. The methods change only the list and the
+//! outbox, and do not interpret requests or responses.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -60,7 +60,7 @@ struct ServerTx {
     response: ResponseState,
 }
 
-/// A [`ServerTx`] in a record. The format is frozen.
+/// A [`ServerTx`] in a record.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct ServerTxSnapshot {
     key: TransactionKey,

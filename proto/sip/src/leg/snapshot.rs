@@ -1,5 +1,5 @@
 //! Leg snapshots: everything that another cluster member needs to take a leg over, with timers as
-//! remaining time (SIP.md S4). They are stored in the call's replicated *record*.
+//! remaining time (SIP.md S4). They are stored in the call's record.
 //!
 //! The format of [`LegSnapshot`] is frozen, including the types of its fields, which the other
 //! files of `leg` define. Additional state goes in [`LegSnapshotExt`].

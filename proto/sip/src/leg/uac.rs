@@ -2,13 +2,12 @@
 //! 12.2.1, 13.2.2.4, 15.1.1).
 //!
 //! [`RequestWriter`] combines three inputs: the dialog, the method, headers and body, and the
-//! [`Egress`] (transport path, Via branch and CSeq bound) from the *shard*, the worker thread that
-//! runs the call. It allocates the CSeq, records any offer, and queues the request in a new client
-//! transaction.
+//! [`Egress`] (transport path, Via branch and CSeq bound) from the shard. It allocates the CSeq,
+//! records any offer, and queues the request in a new client transaction.
 //!
 //! A request must be built again after a challenge, a 422, a failover to another server, or a
-//! takeover, in which another cluster member becomes the call's *owner*. [`PendingRequest`] keeps
-//! the parts that stay the same, and drops the headers that the writer generates.
+//! takeover, in which another cluster member becomes the call's owner. [`PendingRequest`] keeps the
+//! parts that stay the same, and drops the headers that the writer generates.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

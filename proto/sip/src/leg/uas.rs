@@ -7,8 +7,7 @@
 //! BYE, to most PRACKs and to subscription refreshes. The application gets the remaining requests,
 //! if the offer/answer state admits them.
 //!
-//! A *leg* is one dialog of a call, and the *peer* is the user agent at its other end. The
-//! [`Class`] of a response determines whether it waits at the [gate](crate::effect) until the
+//! The [`Class`] of a response determines whether it waits at the [gate](crate::effect) until the
 //! call's state is replicated. An `End` waits if the call has replicas. A `Refusal`, which may even
 //! be a 200, does not. The 200 to a BYE that ends a confirmed dialog is an `Answer`, which always
 //! waits.

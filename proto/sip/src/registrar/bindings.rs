@@ -1,11 +1,9 @@
 //! The bindings of one address-of-record (RFC 3261 10.3), with one entry per Call-ID.
 //!
-//! One cluster member, the *owner*, changes a user's bindings, and other members keep replicas,
-//! from which they can take over. For each contact the later REGISTER wins (NAMES.md N12). Each
-//! entry has a *retention time*, longer than the granted expiry, for which replicas keep it. A
-//! removed entry stays as a *tombstone* until no replica can still have it, so that a merge cannot
-//! restore it (N6). A *flow* is the connection, or pair of UDP addresses, on which a REGISTER
-//! arrived.
+//! The owner changes a user's bindings, and other members keep replicas, from which they can take
+//! over. For each contact the later REGISTER wins (NAMES.md N12). Each entry has a *retention
+//! time*, longer than the granted expiry, for which replicas keep it. A removed entry stays as a
+//! *tombstone* until no replica can still have it, so that a merge cannot restore it (N6).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -1,15 +1,14 @@
 //! The registration of one Call-ID, and how its replicas merge contact by contact, in CSeq order.
 //!
-//! Several cluster members keep a replica of each entry, and one of them, the *owner*, applies
-//! REGISTER requests. A REGISTER affects only the contacts that it lists. The owner carries the
-//! others over from its own state, which may be stale. Each contact therefore has its own CSeq.
-//! Removals are recorded as *tombstones*, so that a merge with an old replica cannot restore a
-//! contact (NAMES.md N6).
+//! Several cluster members keep a replica of each entry, and their owner applies REGISTER requests.
+//! A REGISTER affects only the contacts that it lists. The owner carries the others over from its
+//! own state, which may be stale. Each contact therefore has its own CSeq. Removals are recorded as
+//! *tombstones*, so that a merge with an old replica cannot restore a contact (NAMES.md N6).
 //!
 //! A merge first combines the [`Removals`] of both replicas and drops every contact that they
 //! cover. For each remaining contact, it keeps the version with the higher CSeq, or with the longer
-//! lifetime if the CSeqs are equal. The flow (the transport path to the user agent) and the Path
-//! come from the later replica that still has contacts.
+//! lifetime if the CSeqs are equal. The flow and the Path come from the later replica that still
+//! has contacts.
 
 use std::collections::BTreeMap;
 

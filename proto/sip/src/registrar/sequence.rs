@@ -4,8 +4,8 @@
 //! A higher CSeq is always new. Otherwise the CSeq alone is ambiguous: a delayed request must not
 //! undo a later one, but a user agent that restarts its sequence must be able to register. The
 //! *entry*, which stores the registration of one Call-ID, therefore keeps hashes of its latest
-//! request's From tag, contacts and flow (transport path). That request is *recent* for 64*T1,
-//! during which it or an earlier one may still arrive.
+//! request's From tag, contacts and flow. That request is *recent* for 64*T1, during which it or an
+//! earlier one may still arrive.
 //!
 //! | CSeq | Condition (the first match applies) | Result |
 //! |---|---|---|

@@ -6,9 +6,8 @@
 //!
 //! Most REGISTERs are refreshes, and replicating each would be costly. An entry therefore has a
 //! *retention time*, longer than the granted expiry, for which replicas keep it. A refresh that
-//! changes only the expiry and ends within that time is *quiet*: only the *owner*, the cluster
-//! member that processes the user's requests, stores it (N10). A removed entry stays as a
-//! *tombstone*, so that an old replica cannot restore it (N6).
+//! changes only the expiry and ends within that time is *quiet*: only the owner stores it (N10). A
+//! removed entry stays as a *tombstone*, so that an old replica cannot restore it (N6).
 
 use super::bindings::{Bindings, flow_hash, superseded};
 use super::entry::{Contact, Entry, Registered, TOMBSTONE_MS};

@@ -41,7 +41,7 @@ pub use target::{
 /// Identifies a resolution in progress.
 pub type ResolutionId = u64;
 
-/// The resolutions in progress and the DNS cache of one worker thread.
+/// The resolutions in progress and the DNS cache of one shard.
 #[derive(Debug)]
 pub struct Resolver {
     rng: Rng,

@@ -38,8 +38,7 @@ impl Bindings {
             return None;
         }
 
-        // `suffix` has the bytes after the `postcard` encoding. Its sections are read in the order
-        // in which `write` appends them.
+        // The sections are read in the order in which `write` appends them.
         let (mut bindings, mut suffix) = Suffix::split::<Self>(body).ok()?;
         bindings.is_unreported = suffix.section().ok()? == Some(UNREPORTED);
         CSeqTrailer::read(&mut suffix, &mut bindings.entries).ok()?;

@@ -1,6 +1,6 @@
 //! The non-INVITE client transaction (RFC 3261 17.1.2).
 //!
-//! The *TU* (transaction user), which is the layer above, receives one final response. Over UDP,
+//! The TU receives one final response. Over UDP,
 //! retransmissions of that response are absorbed for T4.
 //!
 //! ```text

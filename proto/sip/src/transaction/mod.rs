@@ -12,11 +12,9 @@
 //! - `snapshot` converts deadlines to remaining milliseconds, and `restore` converts them back on
 //!   the successor's clock. An overdue timer is due immediately.
 //!
-//! The *TU* (transaction user) is the layer above a transaction, such as a leg. A *successor* is
-//! the node that takes over a call from its stored record.
+//! The *TU* (transaction user) is the layer above a transaction, such as a leg.
 //!
 //! # Tables
-//!
 #![doc = include_str!("tables.md")]
 
 #[cfg(test)]

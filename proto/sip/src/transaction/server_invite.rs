@@ -3,11 +3,11 @@
 //! It does not retransmit a 2xx. The UAS core does that (`retransmit_2xx`), because a 2xx is
 //! acknowledged end to end.
 //!
-//! **Output commit.** The *TU* (transaction user), which is the layer above, may hold a final
-//! response until other cluster members have replicated the call's state. [`ServerInvite::success`]
-//! and [`ServerInvite::failure`] are called only when it is *released*, and until then the
-//! transaction stays in Proceeding. A retransmitted request therefore replays only released
-//! responses, and Timers G, H and L start at release. This needs no extra state.
+//! **Output commit.** The TU may hold a final response until other cluster members have replicated
+//! the call's state. [`ServerInvite::success`] and [`ServerInvite::failure`] are called only when
+//! it is released, and until then the transaction stays in Proceeding. A retransmitted request
+//! therefore replays only released responses, and Timers G, H and L start at release. This needs no
+//! extra state.
 //!
 //! ```text
 //!                        | INVITE: to the TU

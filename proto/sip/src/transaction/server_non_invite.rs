@@ -2,7 +2,7 @@
 //!
 //! It never generates a response itself, not even a 100 (RFC 4320 4.1). The *TU* (transaction
 //! user), which is the layer above, may hold a final response until the call's state is replicated.
-//! The transaction receives the response only when it is *released* for sending.
+//! The transaction receives the response only when it is released for sending.
 //!
 //! ```text
 //!                      | request: to the TU

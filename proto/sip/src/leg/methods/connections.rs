@@ -1,15 +1,12 @@
 //! Keeps a leg while its peer's connection is lost, and moves it to a new one (FLOWS.md).
 //!
 //! A connection can end without the call ending, as when the cluster member that holds it fails.
-//! The shard (the worker thread that runs the call) reports the loss, and the leg's requests then
-//! wait for one of three replacements: the peer sends a message on a new connection, it registers
-//! again, or we open an outbound connection to it.
+//! The shard reports the loss, and the leg's requests then wait for one of three replacements: the
+//! peer sends a message on a new connection, it registers again, or we open an outbound connection
+//! to it.
 //!
 //! A loss is only *presumed* if the member that holds the connection was declared down. The
 //! connection is used again if that member returns.
-//!
-//! A *flow* is the transport path to the peer: a connection, or a pair of UDP addresses. A
-//! connection is *inbound* if the peer opened it, and *outbound* if we did.
 
 use crate::dialog::DialogState;
 use crate::effect::EndCause;

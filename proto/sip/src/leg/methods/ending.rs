@@ -5,9 +5,8 @@
 //! awaits an ACK. Every path finishes in `Leg::end_by`, which rejects the pending requests, stops
 //! the timers and reports [`Event::Ended`] exactly once.
 //!
-//! A *leg* is one dialog of a call, and the *peer* is the user agent at its other end. Among the
-//! end causes, `Refused` is our rejection of the peer's INVITE, and `Rejected` is the failure of
-//! ours.
+//! Among the end causes, `Refused` is our rejection of the peer's INVITE, and `Rejected` is the
+//! failure of ours.
 
 use crate::dialog::DialogState;
 use crate::effect::{EndCause, Event};

@@ -1,10 +1,9 @@
 //! Inspects, cancels and retries the initial INVITE of an outgoing leg.
 //!
 //! That INVITE is called the *dial*. It may take several attempts, after a challenge, a 422 or the
-//! failure of a server. The shard, which is the worker thread that runs the call, polls
-//! [`Leg::owes`] and calls [`Leg::send_owed`] for each, and the dialog is reset in
-//! between. A forked INVITE has one leg per fork; those legs share the cancellation and pass the
-//! INVITE's deadline on when one of them ends.
+//! failure of a server. The shard polls [`Leg::owes`] and calls [`Leg::send_owed`] for each, and
+//! the dialog is reset in between. A forked INVITE has one leg per fork; those legs share the
+//! cancellation and pass the INVITE's deadline on when one of them ends.
 
 use bytes::Bytes;
 

@@ -1,8 +1,9 @@
 //! The requests that a leg has to send, but cannot build by itself.
 //!
-//! A new request needs an [`Egress`] from the shard, with its flow, its Via branch and a lower bound
-//! for its CSeq. The leg therefore records that it *owes* the request. The shard polls
-//! [`Leg::owes`], and calls [`Leg::send_owed`] or, if it has no CSeq number yet, [`Leg::delay_owed`].
+//! A new request needs an [`Egress`] from the shard, with its flow, its Via branch and a lower
+//! bound for its CSeq. The leg therefore records that it *owes* the request. The shard polls
+//! [`Leg::owes`], and calls [`Leg::send_owed`] or, if it has no CSeq number yet,
+//! [`Leg::delay_owed`].
 
 use crate::leg::dialler::DialState;
 use crate::leg::{CallError, Egress, Leg};

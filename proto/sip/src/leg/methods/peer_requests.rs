@@ -1,9 +1,8 @@
 //! Responds to the peer's requests.
 //!
-//! A request is *open* until its final response is chosen. That response is then *queued* at the
-//! [gate](crate::effect), which can hold it until the call's state is replicated, and is sent when
-//! the gate *releases* it. The queries here find the open requests, and the outcome of the leg's
-//! initial transaction. A *successor* is a cluster member that has taken the call over.
+//! A request is *open* until its final response is chosen. That response is then queued at the
+//! [gate](crate::effect). The queries here find the open requests, and the outcome of the leg's
+//! initial transaction.
 
 use crate::dialog::DialogState;
 use crate::effect::{EndCause, RequestId};

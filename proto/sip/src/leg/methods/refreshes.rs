@@ -1,9 +1,9 @@
 //! Target refreshes and session refreshes (RFC 3261 12.2, RFC 4028).
 //!
 //! Both are an UPDATE or a re-INVITE. A target refresh gives the peer our current Contact, as after
-//! another cluster member has taken the call over. The shard, which is the worker thread that runs
-//! the call, schedules it. The leg schedules session refreshes itself. For both, the shard polls
-//! [`Leg::owes`] and then sends or postpones the request.
+//! another cluster member has taken the call over. The shard schedules it. The leg schedules
+//! session refreshes itself. For both, the shard polls [`Leg::owes`] and then sends or postpones
+//! the request.
 
 use crate::dialog::{Dialog, Session};
 use crate::leg::{CallError, Egress, Leg};

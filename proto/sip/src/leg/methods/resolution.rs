@@ -1,11 +1,8 @@
 //! Resolves the next hop, and fails over to its next target (RFC 3263).
 //!
-//! The leg performs no DNS lookups. It reports which URI it needs, and the shard (the worker thread
-//! that runs the call) supplies the result. This happens in three situations: before the initial
-//! INVITE, when the callee's Contact or Record-Route names another host, and when a server stops
-//! responding to in-dialog requests.
-//!
-//! A *target* is one transport and address that a URI resolves to.
+//! The leg performs no DNS lookups. It reports which URI it needs, and the shard supplies the
+//! result. This happens in three situations: before the initial INVITE, when the callee's Contact
+//! or Record-Route names another host, and when a server stops responding to in-dialog requests.
 
 use crate::effect::EndCause;
 use crate::leg::client_transaction::ClientTx;

@@ -2,8 +2,8 @@
 //!
 //! A standalone subscription is a leg of its own, and the application sets its state with
 //! [`Leg::publish`]. A REFER subscription lives in a call's dialog, and the application reports the
-//! transfer's progress with [`Leg::notify`]. In both cases the shard (the worker thread that runs
-//! the call) polls [`Leg::owes`], and then sends or postpones the NOTIFY.
+//! transfer's progress with [`Leg::notify`]. In both cases the shard polls [`Leg::owes`], and then
+//! sends or postpones the NOTIFY.
 
 use bytes::Bytes;
 

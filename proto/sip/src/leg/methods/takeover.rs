@@ -1,13 +1,10 @@
 //! Resumes a previous owner's transactions after a takeover (SIP.md S4).
 //!
-//! The *owner* is the cluster member that runs a call. In a *takeover*, another member, the
-//! *successor*, restores the leg from the call's replicated state. The peer still has the previous
+//! The successor restores the leg from the call's replicated state. The peer still has the previous
 //! owner's address in our Via and Contact. If that address is dead, responses to pending requests
 //! will never arrive. The successor then calls these methods: most requests are re-issued with a
 //! new CSeq, a BYE and an ACK are repeated unchanged, and a pending INVITE is cancelled or
 //! abandoned.
-//!
-//! In the names below, a *dial* is the initial INVITE of an outgoing leg.
 
 use crate::dialog::offer::PendingOffer;
 use crate::dialog::{DialogState, contact_value, next_hop};
