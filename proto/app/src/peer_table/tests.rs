@@ -120,13 +120,13 @@ fn changes_are_reported_at_limited_rate() {
     table.wanted("trunk", true, START);
     table.begin("trunk", START);
     let report = table.tell(START).unwrap();
-    assert_eq!(report["trunk"].calls, 1);
-    assert_eq!(report["trunk"].rates, [1]);
+    assert_eq!(report.peers["trunk"].calls, 1);
+    assert_eq!(report.peers["trunk"].rates, [1]);
     table.end("trunk", START);
     assert_eq!(table.tell(START), None, "too soon");
     let next = table.next_deadline().unwrap();
     assert_eq!(next, START + REPORT_INTERVAL);
-    assert_eq!(table.tell(next).unwrap()["trunk"].calls, 0);
+    assert_eq!(table.tell(next).unwrap().peers["trunk"].calls, 0);
     // The rate decays to zero, and then the reports stop.
     let mut last = table.last_report.clone();
     let mut polls = 0;
@@ -135,7 +135,7 @@ fn changes_are_reported_at_limited_rate() {
         assert!(polls < 10, "the reports never stop");
         last = table.tell(at).unwrap_or(last);
     }
-    assert_eq!(last["trunk"].rates, [0; 0]);
+    assert_eq!(last.peers["trunk"].rates, [0; 0]);
 }
 
 /// An address is up if any pinger reports it up.

@@ -824,7 +824,7 @@ fn udp_flow_at(info: &MemberInfo, remote: SocketAddr, identity: Option<&str>) ->
         ingress: info.id.node,
         listener,
         remote,
-        advertise.into(),
+        advertise: advertise.into(),
     })
 }
 
