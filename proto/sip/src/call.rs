@@ -158,7 +158,7 @@ impl SipCall {
     }
 
     /// Creates an outgoing call whose next hop must first be resolved; see
-    /// `Leg::outgoing_unresolved`.
+    /// [`Leg::outgoing_unresolved`].
     ///
     /// # Errors
     /// [`CallError::Write`] if the target is invalid.
@@ -222,7 +222,7 @@ impl SipCall {
     }
 
     /// Adds an outgoing leg whose INVITE waits until DNS has resolved its next hop; see
-    /// `Leg::outgoing_unresolved`.
+    /// [`Leg::outgoing_unresolved`].
     ///
     /// # Errors
     /// As for [`SipCall::dial`].

@@ -115,7 +115,7 @@ impl ReportTracker {
 
     /// Forgets what was published, because a new incarnation starts with empty metadata.
     pub(crate) fn reset(&mut self) {
-        self.published.clear();
+        self.published = PeerReportMap::default();
     }
 
     /// Computes for each shard the aggregate of all other shards and live members. Returns those

@@ -193,7 +193,7 @@ impl Leg {
     ///
     /// # Errors
     /// [`CallError::Write`] if the target is invalid.
-    pub(crate) fn outgoing_unresolved(
+    pub fn outgoing_unresolved(
         dial: &Dial,
         call_id_and_tag: [&str; 2],
         flow: &Flow,

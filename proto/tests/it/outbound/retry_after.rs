@@ -75,7 +75,10 @@ fn all_members_skip_the_server() {
     assert_eq!(dial(&mut world, 2, "b"), [REJECTED]);
     world.advance(60 * SECOND);
     let ended = world.peer_reports.remove(&1).unwrap();
-    assert!(ended.keys().eq(reports[0].keys()), "gossip removes no keys");
+    assert!(
+        ended.address_sets.keys().eq(reports[0].address_sets.keys()),
+        "gossip removes no keys"
+    );
     world.input(2, Input::Peers(Arc::new(ended)));
     assert_eq!(dial(&mut world, 2, "c"), [TO_FIRST]);
 }
