@@ -75,10 +75,9 @@ fn all_members_skip_the_server() {
     assert_eq!(dial(&mut world, 2, "b"), [REJECTED]);
     world.advance(60 * SECOND);
     let ended = world.peer_reports.remove(&1).unwrap();
-    assert!(
-        ended.address_sets.keys().eq(reports[0].address_sets.keys()),
-        "gossip removes no keys"
-    );
+    let [keys, earlier_keys] = [&ended, &reports[0]]
+        .map(|map| Vec::from_iter(map.to_entries().into_iter().map(|(key, _)| key)));
+    assert_eq!(keys, earlier_keys, "gossip removes no keys");
     world.input(2, Input::Peers(Arc::new(ended)));
     assert_eq!(dial(&mut world, 2, "c"), [TO_FIRST]);
 }
