@@ -365,10 +365,10 @@ impl EndpointSdp {
             targets(&lines, port)?
         };
 
-        let direction = sdp.direction_of(stream);
+        let stream_direction = sdp.direction_of(stream);
         let mode = StreamMode {
-            sends: direction.sends(),
-            listens: direction.receives() && !targets[0].ip().is_unspecified(),
+            sends: stream_direction.sends(),
+            listens: stream_direction.receives() && !targets[0].ip().is_unspecified(),
             has_events: payload_types.len() > 1,
         };
 
