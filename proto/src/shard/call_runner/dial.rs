@@ -2,7 +2,7 @@
 //! INVITE's flow (SIP.md S6).
 //!
 //! A leg to a registered binding or to a UDP address sends its INVITE at once. Any other leg is
-//! created without an INVITE (`SipCall::seek`), and sends it once its next hop is resolved. The
+//! created without an INVITE, and sends it once its next hop is resolved. The
 //! INVITE is deferred in the same way if a peer's rules may select another listener or transport.
 
 use std::net::SocketAddr;

@@ -361,7 +361,7 @@ fn target_bindings(
     }
     keep_best_binding_per_ua(&mut targets);
 
-    // `has_ways` means that the instance uses several flows (RFC 5626). Any other UA is identified
+    // A UA whose instance does not use several flows (RFC 5626) is identified
     // by `phone`, an ID that is stable until the UA restarts.
     let ua_id = |binding: &Binding| match binding.reg_id.and(binding.instance.as_ref()) {
         Some(instance) if bindings.has_several_flows(instance) => cx.ids.keyed_hash(instance),

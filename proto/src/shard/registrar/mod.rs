@@ -123,7 +123,6 @@ None
             }
             RegistrarRequest::Gone { flow } => {
                 let mut bindings = load(cx);
-                // `lose` marks the bindings on this connection as unreachable.
                 if bindings.mark_lost(flow) {
                     if proxied::is_proxied(user_of(&bindings)) {
                         self.messages
@@ -138,7 +137,6 @@ None
                 if bindings.unbind(uri.as_deref()) == 0 {
                     return Err(SignalError::NoCall);
                 }
-                // `untold` means that the webhook has yet to report a change.
                 bindings.is_unreported = webhook::is_enabled(cx);
                 store_bindings(cx, key, &bindings, now);
                 self.schedule(cx, key, &bindings, now);
@@ -276,7 +274,6 @@ None
         bindings.belongs_to(&aor);
 
         // The webhook gets a post if bindings have expired, or if the REGISTER changes the others.
-        // `sweep` removes the expired ones, and `print` hashes the rest.
         let has_webhook = webhook::is_enabled(cx);
         let has_expired = has_webhook && bindings.sweep();
         let hash_before = has_webhook.then(|| bindings.fingerprint());

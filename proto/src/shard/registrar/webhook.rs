@@ -78,7 +78,6 @@ impl Webhook {
         let imminent = planned.filter(|at| *at <= now + EXPIRY_GRANULARITY);
         self.expiries.set(key, imminent.or(expiry));
 
-        // `untold` is the dirty bit in the record.
         if bindings.is_unreported
             && !self.in_progress.contains_key(&key)
             && !self.due.times().contains_key(&key)
@@ -157,8 +156,7 @@ impl Webhook {
         }
 
         let swept = bindings.sweep();
-        // `print` hashes the bindings. The bit is cleared only if they have not changed since the
-        // post.
+        // The bit is cleared only if the bindings have not changed since the post.
         if swept || delivered == Some(bindings.fingerprint()) {
             bindings.is_unreported = swept;
             store_bindings(cx, key, &bindings, now);

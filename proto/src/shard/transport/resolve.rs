@@ -155,8 +155,6 @@ impl DnsLookups {
 /// Orders resolved targets so that those known to be down are tried last, after those that have
 /// recently timed out.
 pub(crate) fn usable_first(targets: &Targets, peers: &PeerTable) -> TargetSet {
-    // `itinerary` returns the targets in the order in which to try them, and `put_off` moves some
-    // to the end.
     let mut target_set = targets.target_set();
     target_set.move_to_end(|target| peers.has_timed_out(target.address));
     target_set.move_to_end(|target| peers.is_down(target.address));
