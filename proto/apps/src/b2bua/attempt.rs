@@ -171,7 +171,6 @@ pub(super) fn dial_named_dialog(
     invite: &Message,
     found: Option<FoundDialog>,
 ) {
-    // `Plan::ask` is the task that queries the route's webhook.
     let task = router
         .route(invite, call.source())
         .ok()
