@@ -92,7 +92,7 @@ impl Shard {
                 };
                 self.on_activated(key, &record, takeover, now);
             }
-            // `Outbid`: a record of a higher ballot has replaced `former`, whose legs the new owner
+            // A record of a higher ballot has replaced `former`, whose legs the new owner
             // must learn of. That is not needed if the whole record is already on its way there.
             Effect::Superseded { former, .. } if self.discarded.contains(&former) => {}
             Effect::Superseded { former, ballot } => {
@@ -126,7 +126,6 @@ impl Shard {
             // A call without a record needs one, for a handover or because a replica is available
             // now.
             Effect::RecordNeeded { key } => self.calls().replicate_early(key, now),
-            // `end` is the encoded 500 that was prepared in case the call's setup fails.
             Effect::FallbackResponse { key, response } => self.on_setup_failed(key, &response),
             // An endpoint has abandoned its connection to a silent member (FLOWS.md F4.6).
             Effect::MemberFailed => self.refreshes.rescan(now),
