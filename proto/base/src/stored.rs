@@ -3,11 +3,11 @@
 //! A peer's entry has the peer's name. Every other entry has a name that begins with a tab, which
 //! no peer's does, and uses one field of the report:
 //!
-//! | Entry | Name after the tab | Field |
+//! | Entry | Name, after the tab | Field |
 //! |---|---|---|
-//! | a [`Counter`] | `calls ADDRESS`, `placed ADDRESS`, `turn ROUTE`, `substitute ID ID` | `calls` |
-//! | an [`AddressSet`] | one of [`ADDRESS_SETS`] | `down` |
-//! | a [`DrainSetting`] | `drain ADDRESS` | `calls`: the version, then two bits for the mode |
+//! | [`Counter`] | `calls ADDRESS`, `placed ADDRESS`, `turn ROUTE`, `substitute ID ID` | `calls` |
+//! | [`AddressSet`] | one of [`ADDRESS_SETS`] | `down` |
+//! | [`DrainSetting`] | `drain ADDRESS` | `calls`: the version, then two bits for the mode |
 
 use crate::peer::{
     AddressSet, Counter, DrainMode, DrainSetting, PeerReport, PeerReportMap, Substitution,

@@ -260,14 +260,14 @@ impl Sealer {
     }
 
     /// Creates a unique digest nonce of [`TAG_CHARS`] characters.
-    pub fn seal_nonce(&self, nonce: Nonce, rng: &mut Rng) -> Box<str> {
+    pub(crate) fn seal_nonce(&self, nonce: Nonce, rng: &mut Rng) -> Box<str> {
         let token = self.seal(Purpose::Nonce, NO_CALL_ID, nonce.to_payload(), rng);
         token.into_boxed_str()
     }
 
     /// Opens a digest nonce. Returns `None` if this cluster did not issue it.
     #[must_use]
-    pub fn open_nonce(&self, text: &str) -> Option<Nonce> {
+    pub(crate) fn open_nonce(&self, text: &str) -> Option<Nonce> {
         Nonce::from_payload(self.open(Purpose::Nonce, NO_CALL_ID, text)?)
     }
 

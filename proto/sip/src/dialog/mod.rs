@@ -340,7 +340,7 @@ impl Dialog {
     /// stack does not support them. The application has accepted the call, so it handles those
     /// extensions.
     #[must_use]
-    pub fn has_required(&self, tags: &str) -> bool {
+    pub(crate) fn has_required(&self, tags: &str) -> bool {
         let capabilities = self.peer_supported.as_deref().unwrap_or_default();
         let was_required = |tag: &str| {
             capabilities
@@ -378,7 +378,7 @@ impl Dialog {
     /// Whether the peer takes our new Contact from an UPDATE, as RFC 3311 5.2 requires. Otherwise
     /// only a re-INVITE changes its remote target.
     #[must_use]
-    pub fn is_moved_by_update(&self) -> bool {
+    pub(crate) fn is_moved_by_update(&self) -> bool {
         let supported = self.peer_supported.as_deref();
         !supported.is_some_and(|tags| tags.ends_with(NEEDS_REINVITE))
     }
@@ -426,7 +426,7 @@ impl Dialog {
     }
 
     /// Stores the message's SDP, if any, as the remote SDP.
-    pub fn take_remote_session(&mut self, message: &Message) {
+    pub(crate) fn take_remote_session(&mut self, message: &Message) {
         let sdp = sdp_of(message);
         if !sdp.is_empty() {
             self.session.remote = sdp;
@@ -435,13 +435,13 @@ impl Dialog {
 
     /// Allocates our next CSeq number, above `floor`. The floor skips the numbers that a member
     /// which ran the call earlier may have used without replicating them (PROTOCOL.md rule 23).
-    pub fn next_seq(&mut self, floor: u32) -> u32 {
+    pub(crate) fn next_seq(&mut self, floor: u32) -> u32 {
         self.local_seq = self.local_seq.max(floor).saturating_add(1);
         self.local_seq
     }
 
     /// Sets our Contact for messages sent on `flow` (SIP.md S1.1).
-    pub fn set_contact(&mut self, flow: &Flow) {
+    pub(crate) fn set_contact(&mut self, flow: &Flow) {
         self.contact = contact_value(flow, self.secure);
     }
 }

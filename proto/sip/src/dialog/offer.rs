@@ -78,7 +78,7 @@ impl Negotiation {
     }
 
     /// Marks the last sent SDP as agreed, and returns it if it differs from the previous one.
-    pub fn settle_sent(&mut self) -> Option<Bytes> {
+    pub(crate) fn settle_sent(&mut self) -> Option<Bytes> {
         self.unsettled = false;
         if self.sent.is_empty() {
             return None;
@@ -107,13 +107,13 @@ impl Negotiation {
     }
 
     /// Records an offer in the peer's request.
-    pub fn on_their_offer(&mut self, cseq: u32) {
+    pub(crate) fn on_their_offer(&mut self, cseq: u32) {
         self.open = Some(PendingOffer::Theirs(cseq));
     }
 
     /// Records SDP (an answer or an offer) in our reliable 1xx or 2xx to the INVITE `cseq`. Returns
     /// false if the SDP must be omitted because it was already sent.
-    pub fn on_our_response(&mut self, cseq: u32) -> bool {
+    pub(crate) fn on_our_response(&mut self, cseq: u32) -> bool {
         // An INVITE has only one offer/answer exchange (RFC 3261 13.2.1), so only our first SDP
         // counts, whether it was an answer or an offer.
         if self.has_answered(cseq) {
@@ -131,19 +131,19 @@ impl Negotiation {
     /// Whether we have sent SDP in a reliable response to the peer's INVITE `cseq`. Despite the
     /// name, that SDP may have been an offer.
     #[must_use]
-    pub fn has_answered(&self, cseq: u32) -> bool {
+    pub(crate) fn has_answered(&self, cseq: u32) -> bool {
         self.done == Some(cseq) || self.open == Some(PendingOffer::OursInResponse(cseq))
     }
 
     /// Records our answer in the 2xx to a non-INVITE request.
-    pub fn on_our_answer(&mut self, cseq: u32) {
+    pub(crate) fn on_our_answer(&mut self, cseq: u32) {
         if self.open == Some(PendingOffer::Theirs(cseq)) {
             self.close(None);
         }
     }
 
     /// Discards an unanswered offer in the peer's request `cseq`, which has completed or timed out.
-    pub fn on_their_request_done(&mut self, cseq: u32) {
+    pub(crate) fn on_their_request_done(&mut self, cseq: u32) {
         if self.open == Some(PendingOffer::Theirs(cseq)) {
             self.open = None;
         }
@@ -152,7 +152,7 @@ impl Negotiation {
     /// Handles the ACK or PRACK for our response to the INVITE `cseq`. Returns true if that
     /// response carried an offer. The exchange then counts as complete, even if the peer omitted
     /// the answer (RFC 3261 13.2.1).
-    pub fn on_their_ack(&mut self, cseq: u32) -> bool {
+    pub(crate) fn on_their_ack(&mut self, cseq: u32) -> bool {
         let carried_offer = self.open == Some(PendingOffer::OursInResponse(cseq));
         if carried_offer {
             self.close(Some(cseq));
@@ -161,19 +161,19 @@ impl Negotiation {
     }
 
     /// Discards our offer in a response that will not be acknowledged.
-    pub fn on_our_response_lost(&mut self, cseq: u32) {
+    pub(crate) fn on_our_response_lost(&mut self, cseq: u32) {
         if self.open == Some(PendingOffer::OursInResponse(cseq)) {
             self.open = None;
         }
     }
 
     /// Records an offer in our request.
-    pub fn on_our_offer(&mut self, cseq: u32) {
+    pub(crate) fn on_our_offer(&mut self, cseq: u32) {
         self.open = Some(PendingOffer::Ours(cseq));
     }
 
     /// Closes the offer in our request `cseq`.
-    pub fn on_our_request_done(&mut self, cseq: u32, was_answered: bool) {
+    pub(crate) fn on_our_request_done(&mut self, cseq: u32, was_answered: bool) {
         if self.open == Some(PendingOffer::Ours(cseq)) {
             self.open = None;
             self.agreed |= was_answered;
@@ -181,7 +181,7 @@ impl Negotiation {
     }
 
     /// Abandons the exchange in our own request, as a member does that has taken the call over.
-    pub fn forget_ours(&mut self) {
+    pub(crate) fn forget_ours(&mut self) {
         if matches!(
             self.open,
             Some(PendingOffer::Ours(_) | PendingOffer::TheirsInResponse(_))
@@ -200,13 +200,13 @@ impl Negotiation {
     }
 
     /// Records an offer in a response to our offerless INVITE `cseq`.
-    pub fn on_offer_in_response(&mut self, cseq: u32) {
+    pub(crate) fn on_offer_in_response(&mut self, cseq: u32) {
         self.open = Some(PendingOffer::TheirsInResponse(cseq));
     }
 
     /// Completes the exchange if our PRACK or ACK for the INVITE `cseq` must carry an answer, and
     /// returns whether it must.
-    pub fn on_our_ack(&mut self, cseq: u32) -> bool {
+    pub(crate) fn on_our_ack(&mut self, cseq: u32) -> bool {
         let needs_answer = self.open == Some(PendingOffer::TheirsInResponse(cseq));
         if needs_answer {
             self.close(None);

@@ -136,7 +136,7 @@ impl SessionTimer {
     /// a browser, and for a registered UA, which we can reach again through its next registration.
     /// Any other UA refreshes, because sending the refresh makes it reconnect.
     #[must_use]
-    pub fn over_connection(self, request: &Message, registered: bool) -> Self {
+    pub(crate) fn over_connection(self, request: &Message, registered: bool) -> Self {
         let min_se = min_se(request).unwrap_or(MIN_SE);
         let max_se = if registered {
             REGISTERED_SE
@@ -212,7 +212,7 @@ impl SessionTimer {
 
     /// Postpones the BYE of [`Self::bye_at`] to the actual expiry time, by extending the session
     /// by that margin.
-    pub fn extend_to_expiry(&mut self) {
+    pub(crate) fn extend_to_expiry(&mut self) {
         self.ends = self.ends.map(|ends| after(ends, self.margin()));
     }
 
@@ -229,14 +229,14 @@ impl SessionTimer {
 
     /// The Session-Expires value for our 2xx.
     #[must_use]
-    pub fn in_response(&self) -> String {
+    pub(crate) fn in_response(&self) -> String {
         let refresher = if self.ours { "uas" } else { "uac" };
         format!("{};refresher={refresher}", self.interval)
     }
 
     /// The Session-Expires value for our refresh, which keeps the refresher role unchanged.
     #[must_use]
-    pub fn in_request(&self) -> String {
+    pub(crate) fn in_request(&self) -> String {
         let refresher = if self.ours { "uac" } else { "uas" };
         format!("{};refresher={refresher}", self.interval)
     }

@@ -186,7 +186,7 @@ impl DigestClient {
 
     /// Whether the request must be retried with credentials.
     #[must_use]
-    pub fn needs_retry(&self) -> bool {
+    pub(crate) fn needs_retry(&self) -> bool {
         self.needs_retry
     }
 

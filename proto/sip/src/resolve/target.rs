@@ -70,7 +70,7 @@ impl TargetSet {
 
     /// Whether any target has been abandoned.
     #[must_use]
-    pub fn has_advanced(&self) -> bool {
+    pub(crate) fn has_advanced(&self) -> bool {
         self.current > 0
     }
 
@@ -84,7 +84,7 @@ impl TargetSet {
     }
 
     /// Inserts a TCP target before each UDP target, for a request that is too large for a datagram.
-    pub fn prefer_streams(&mut self) {
+    pub(crate) fn prefer_streams(&mut self) {
         for target in std::mem::take(&mut self.targets) {
             let stream = Target {
                 transport: Transport::Tcp,

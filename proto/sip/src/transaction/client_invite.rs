@@ -249,7 +249,7 @@ impl<T> ClientInvite<T> {
 
     /// Whether it is still waiting for its first response.
     #[must_use]
-    pub const fn is_calling(&self) -> bool {
+    pub(crate) const fn is_calling(&self) -> bool {
         matches!(self.state, State::Calling { .. })
     }
 

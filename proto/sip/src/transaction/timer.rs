@@ -128,7 +128,7 @@ impl Retransmit {
     }
 
     /// Sets the interval to T2 (Timer E in state Proceeding).
-    pub fn at_t2(&mut self, now: Instant) {
+    pub(crate) fn at_t2(&mut self, now: Instant) {
         self.restart(now, millis(T2));
     }
 
