@@ -83,20 +83,6 @@ impl TargetSet {
         }
     }
 
-    /// Inserts a TCP target before each UDP target, for a request that is too large for a datagram.
-    pub(crate) fn prefer_streams(&mut self) {
-        for target in std::mem::take(&mut self.targets) {
-            let stream = Target {
-                transport: Transport::Tcp,
-                ..target
-            };
-            if target.transport == Transport::Udp && !self.targets.contains(&stream) {
-                self.targets.push(stream);
-            }
-            self.targets.push(target);
-        }
-    }
-
     /// Inserts TCP to the same address before the current target, unless that has been tried.
     /// Returns whether it did.
     pub(crate) fn try_tcp_first(&mut self) -> bool {

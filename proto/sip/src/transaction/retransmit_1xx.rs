@@ -55,7 +55,7 @@ retransmit_until_acknowledged! {
 
 impl UnackedProvisional {
     /// Stops retransmitting, because the PRACK arrived or a final response was sent (RFC 3262 3).
-    pub(crate) fn on_prack(&mut self, actions: &mut Vec<Action>) {
+    pub fn on_prack(&mut self, actions: &mut Vec<Action>) {
         self.terminate(actions);
     }
 }
