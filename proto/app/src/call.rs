@@ -187,6 +187,7 @@ pub struct CallContext<'a> {
 impl<'a, S> Call<'a, S> {
     /// Creates the handle for one event. Commands are appended to `commands`, to be executed in
     /// order after the event.
+    #[doc(hidden)]
     pub fn new(
         context: CallContext<'a>,
         state: &'a mut S,
@@ -231,6 +232,7 @@ impl<'a, S> Call<'a, S> {
     }
 
     /// Returns the remaining legs, oldest first.
+    #[doc(hidden)]
     pub fn legs(&self) -> impl Iterator<Item = (LegId, &Leg)> {
         self.context.legs.legs()
     }
@@ -340,11 +342,13 @@ impl<'a, S> Call<'a, S> {
     /// Returns the context to pass to [`Call::new`], for an application that runs another one
     /// inside it.
     #[must_use]
+    #[doc(hidden)]
     pub fn context(&self) -> CallContext<'a> {
         self.context
     }
 
     /// Queues a command for the current leg, for example one that a nested application issued.
+    #[doc(hidden)]
     pub fn push_command(&mut self, command: Command) {
         self.commands.push((self.context.leg, command));
     }

@@ -490,6 +490,7 @@ impl Apps {
 
     /// Returns the default application, which also handles originate requests.
     #[must_use]
+    #[doc(hidden)]
     pub fn first(&self) -> &Arc<dyn AnyApp> {
         &self.first
     }
@@ -506,6 +507,7 @@ impl Apps {
 
     /// Returns the application with this name.
     #[must_use]
+    #[doc(hidden)]
     pub fn named(&self, name: &str) -> Option<&Arc<dyn AnyApp>> {
         self.all().find(|app| app.name() == name)
     }
@@ -514,6 +516,7 @@ impl Apps {
     ///
     /// # Errors
     /// As for [`Choose::choose`].
+    #[doc(hidden)]
     pub fn choose(
         &self,
         request: &Message,

@@ -318,6 +318,7 @@ impl View {
 
     /// Sets [`View::awaited`].
     #[must_use]
+    #[doc(hidden)]
     pub fn with_awaited(self, awaited: Vec<FormerMember>) -> Self {
         Self { awaited, ..self }
     }
@@ -325,6 +326,7 @@ impl View {
     /// Returns the members that this node has not met since its restart, for as long as it lacks a
     /// majority without them (PROTOCOL.md rule 39).
     #[must_use]
+    #[doc(hidden)]
     pub fn awaited(&self) -> &[FormerMember] {
         &self.awaited
     }

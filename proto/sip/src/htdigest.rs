@@ -172,6 +172,7 @@ impl Users {
 
     /// The hashes of `user` in `realm`.
     #[must_use]
+    #[doc(hidden)]
     pub fn get(&self, user: &str, realm: &str) -> Option<&UserHashes> {
         self.by_name.get(&format!("{user}:{realm}"))
     }

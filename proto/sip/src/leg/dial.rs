@@ -41,6 +41,7 @@ pub struct Dial {
     pub session_expires: Option<u32>,
     /// The flow (connection or UDP address pair) on which the UA registered. If set, it is used
     /// instead of the Contact address.
+    #[doc(hidden)]
     pub way: Option<Box<Flow>>,
 }
 

@@ -46,6 +46,7 @@ const ARRIVAL_INTERVAL: Duration = Duration::from_millis(100);
 #[non_exhaustive]
 pub struct ConnectionInfo {
     /// The connection's addresses, and what has been authenticated about the remote end.
+    #[doc(hidden)]
     pub flow: Flow,
     /// True if the connection is outbound, or a call or a REGISTER was accepted on it.
     pub known: bool,

@@ -143,6 +143,7 @@ impl Node {
     /// any other to all shards. A shard is omitted if it does not respond in time: 1.5 seconds for
     /// a simple query, five for a listing of calls or users, and six for a signal or an originate
     /// request.
+    #[doc(hidden)]
     pub async fn query_shards(&self, request: ControlRequest) -> Vec<ControlResponse> {
         self.runtime.query_shards(request).await
     }

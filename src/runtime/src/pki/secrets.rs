@@ -29,6 +29,7 @@ pub struct ClusterSecrets {
     /// The ID of the key that seals new locators. The other key only opens existing ones.
     pub current: u8,
     /// The keys that seal locators: one, or two during a rotation.
+    #[doc(hidden)]
     pub seals: Vec<SealKey>,
 }
 
