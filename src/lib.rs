@@ -71,23 +71,47 @@ pub mod tools;
 #[doc(hidden)]
 pub mod trace;
 
+// Applications.
 #[doc(inline)]
 pub use callring_proto::app::{
-    App, AppSelection, Apps, BoxError, Call, Dial, EndCause, Event, LegId, Message, Method,
-    OriginateError, Outcome, PlacementHint, Reply, RequestId, SharedName, SharedRecord,
-    SharedVersion, SignalError, SignalRejection, Source, Task, TaskError, TaskOutcome, TaskRun,
+    App, AppSelection, Apps, BadLogin, BadUsers, Binding, BoxError, Call, CdrSink, Choose, Dial,
+    Dialog, EndCause, EndedBy, Event, HangupOptions, InDialogRequest, LegId, Login, Message,
+    Method, MinorityPolicy, OriginateError, OutOfDialogRoute, Outcome, PeerLimitExceeded, PeerName,
+    PeerRules, PlacementHint, Reason, RedialStage, RegistrarUrls, RegistrationLimits, Reliability,
+    Reply, RequestId, SharedName, SharedRecord, SharedVersion, SignalError, SignalRejection,
+    Source, Task, TaskError, TaskId, TaskOutcome, TaskRun, TimerId, Users,
 };
 #[doc(inline)]
 pub use callring_proto::base::ids::CallId;
 #[doc(inline)]
+pub use callring_proto::base::peer::Registration;
+#[doc(inline)]
 pub use callring_proto::base::quota::{Quotas, SourcePinning};
 #[doc(inline)]
 pub use callring_proto::base::task::{Periodic, PeriodicRun};
+#[doc(inline)]
+pub use callring_runtime::tasks::Tasks;
+
+// The parts of SIP messages and dialogs.
 #[cfg(feature = "rsip")]
 #[doc(no_inline)]
 pub use callring_proto::rsip;
 #[doc(inline)]
+pub use callring_proto::sip::dialog::{DialogRole, DialogState, Session};
+#[cfg(feature = "rsip")]
+#[doc(inline)]
+pub use callring_proto::sip::rsip_bridge::NotInRsip;
+#[doc(inline)]
 pub use callring_proto::sip::sdp::{self, Media};
+#[doc(inline)]
+pub use callring_proto::sip::{
+    CSeq, Field, HeaderName, Host, Malformed, NameAddr, Param, Params, Scheme, SyntaxError, Uri,
+    Via,
+};
+
+// Nodes.
+#[doc(inline)]
+pub use callring_proto::io::{CallEnd, Histogram, RejectedRequest, Step, TraceRules};
 #[doc(inline)]
 pub use callring_runtime::connections::{ConnectionCounts, ConnectionInfo, StreamStats};
 #[doc(inline)]
@@ -107,8 +131,6 @@ pub use callring_runtime::shard::{TraceEvent, TraceEventKind};
 #[doc(inline)]
 pub use callring_runtime::stats::{FabricStats, FabricTotals, LinkStats, NodeStats};
 #[doc(inline)]
-pub use callring_runtime::tasks::Tasks;
-#[doc(inline)]
 pub use callring_runtime::util::Dscp;
 #[cfg(feature = "server")]
 pub use service::{run, run_with};
@@ -123,8 +145,24 @@ pub mod apps {
     /// What a [`Router`] returns to the [`B2bua`].
     pub mod b2bua {
         #[doc(inline)]
-        pub use callring_apps::routing::{Plan, Router};
+        pub use callring_apps::routing::{
+            AddressField, Balance, FailoverPolicy, HeaderPolicy, Plan, Redirects, Router, Transfers,
+        };
     }
+}
+
+/// The members of a cluster, as [`Node::view`] reports them, and its replication policy.
+pub mod cluster {
+    #[doc(inline)]
+    pub use callring_proto::base::ids::{Incarnation, MemberId, NodeId, Version};
+    #[doc(inline)]
+    pub use callring_proto::cluster::policy::{
+        AckPolicy, AlonePolicy, MergedPolicy, ReplicateFrom, Replication,
+    };
+    #[doc(inline)]
+    pub use callring_proto::cluster::view::{
+        ColdStartState, MemberInfo, MemberState, Metadata, Role, SharedIp, View,
+    };
 }
 
 /// The cluster's PKI: certificates and secrets that `callring pki` creates and `callring node`
@@ -133,6 +171,8 @@ pub mod apps {
 /// A PKI directory contains `ca.pem`, `ca.key` (needed only to issue certificates), `cluster.key`
 /// (the same on every node), `NAME.pem` and `NAME.key` for each node, and optionally `revoked`.
 pub mod pki {
+    #[doc(inline)]
+    pub use callring_proto::sip::locator::{BadSealKeys, SealKey, SealKeys};
     #[doc(inline)]
     pub use callring_runtime::pki::{
         CA_KEY, CA_PEM, CLUSTER_KEY, ClusterSecrets, DEFAULT_DIR, Identity, PkiError, REVOKED,

@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use callring_proto::app::{RegistrarRules, RegistrarUrls, Users};
+use callring_proto::app::{RegistrarUrls, RegistrationLimits, Users};
 use callring_proto::base::limits::CONTACTS_MAX;
 use callring_runtime::config_reader::address::is_host;
 use callring_runtime::config_reader::{self, Section, Sourced, Validator, in_range};
@@ -28,7 +28,7 @@ pub struct UsersFile {
     /// The webhooks for user lookup, push notifications and registration events.
     pub urls: RegistrarUrls,
     /// The limits on registrations.
-    pub rules: RegistrarRules,
+    pub rules: RegistrationLimits,
 }
 
 impl UsersFile {
@@ -240,8 +240,8 @@ impl RawRegistrar {
     }
 
     /// Validates the limits on expiry times and on the number of contacts.
-    fn rules(&self, check: &mut Validator) -> RegistrarRules {
-        let defaults = RegistrarRules::default();
+    fn rules(&self, check: &mut Validator) -> RegistrationLimits {
+        let defaults = RegistrationLimits::default();
         let RawExpires {
             min,
             default,
@@ -251,7 +251,7 @@ impl RawRegistrar {
         let mut seconds = |given: &Option<Sourced<u64>>, fallback: u32| {
             in_range(given.as_ref(), EXPIRES_S_MAX, &mut check.problems).unwrap_or(fallback)
         };
-        let rules = RegistrarRules {
+        let rules = RegistrationLimits {
             min_s: seconds(min, defaults.min_s),
             default_s: seconds(default, defaults.default_s),
             max_s: seconds(max, defaults.max_s),
@@ -270,7 +270,7 @@ impl RawRegistrar {
             CONTACTS_MAX as u64,
             &mut check.problems,
         );
-        RegistrarRules {
+        RegistrationLimits {
             contacts: contacts.map_or(defaults.contacts, |count| count as usize),
             replaces: check.choice(self.over.as_ref(), &OVER_CHOICES, defaults.replaces),
             ..rules

@@ -44,4 +44,4 @@ pub use callring_sip::htdigest::{BadUsers, Users};
 pub use callring_sip::leg::{Dial, HangupOptions, Leg, Reliability, Reply};
 pub use callring_sip::message::Message;
 pub use callring_sip::method::Method;
-pub use callring_sip::registrar::{Binding, Callee, RegistrationLimits as RegistrarRules};
+pub use callring_sip::registrar::{Binding, Callee, RegistrationLimits};

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use callring_base::minority::MinorityPolicy;
 use callring_base::{cdr::CdrSink, peer::PeerRules, quota::Quotas, task::Periodic};
-use callring_sip::registrar::RegistrationLimits as RegistrarRules;
+use callring_sip::registrar::RegistrationLimits;
 use callring_sip::{Message, digest::Login, htdigest::Users};
 
 use crate::pbx_rules::PbxRules;
@@ -177,7 +177,7 @@ pub struct Apps {
     /// The users that can authenticate with us. `None` disables digest authentication.
     users: Option<Arc<Users>>,
     /// `None` disables the registrar.
-    registrar: Option<RegistrarRules>,
+    registrar: Option<RegistrationLimits>,
     urls: Arc<RegistrarUrls>,
     /// The rules of each PBX, by the name of its peer.
     pbx_rules: Arc<BTreeMap<String, PbxRules>>,
@@ -418,7 +418,7 @@ impl Apps {
     /// [`Call::look_up_bindings`](super::Call::look_up_bindings) looks up the bindings. Every
     /// member must have the same rules.
     #[must_use]
-    pub fn registrar(mut self, rules: RegistrarRules) -> Self {
+    pub fn registrar(mut self, rules: RegistrationLimits) -> Self {
         self.registrar = Some(rules);
         self
     }
@@ -437,7 +437,7 @@ impl Apps {
 
     /// Returns the registrar's rules, or `None` if it is disabled or no users are configured.
     #[must_use]
-    pub fn registers(&self) -> Option<RegistrarRules> {
+    pub fn registers(&self) -> Option<RegistrationLimits> {
         if self.has_users() {
             self.registrar
         } else {

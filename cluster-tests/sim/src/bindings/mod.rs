@@ -8,7 +8,7 @@ mod ua;
 use std::net::SocketAddr;
 
 use callring_observer::Exemption;
-use callring_proto::app::{Apps, Login, RegistrarRules};
+use callring_proto::app::{Apps, Login, RegistrationLimits};
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::sip::{HeaderName, Message};
 use rand::RngExt as _;
@@ -53,9 +53,9 @@ impl Workload for Registrations {
     /// The registrar has a minimum expiry of a few seconds.
     fn apps(&self, plan: &Plan) -> Apps {
         let users = apps::users((0..plan.users).map(user_name), PASSWORD);
-        let rules = RegistrarRules {
+        let rules = RegistrationLimits {
             min_s: 4,
-            ..RegistrarRules::default()
+            ..RegistrationLimits::default()
         };
         apps::answer(plan).users(users.into()).registrar(rules)
     }

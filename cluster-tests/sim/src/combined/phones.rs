@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use callring_apps::routing::Plan as Route;
 use callring_apps::{Answer, AnswerOptions, B2bua};
 use callring_observer::{Settings, by_to_user};
-use callring_proto::app::{Apps, RegistrarRules, Reply, Source};
+use callring_proto::app::{Apps, RegistrationLimits, Reply, Source};
 use callring_proto::base::ids::CallId;
 use callring_proto::base::time::Duration;
 use callring_proto::sip::{Message, Uri};
@@ -66,7 +66,7 @@ impl Workload for Phones {
 
         let users = apps::users((0..plan.calls).map(user), PASSWORD);
         apps.users(users.into())
-            .registrar(RegistrarRules::default())
+            .registrar(RegistrationLimits::default())
     }
 
     fn observer_settings(&self) -> Settings {

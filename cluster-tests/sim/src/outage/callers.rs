@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use callring_proto::app::{
-    App, Apps, Call, Event as AppEvent, Login, RegistrarRules, Reply, Task, TaskRun,
+    App, Apps, Call, Event as AppEvent, Login, RegistrationLimits, Reply, Task, TaskRun,
 };
 use callring_proto::base::ids::{CallId, MemberId};
 use callring_proto::base::time::{Duration, Instant};
@@ -235,7 +235,7 @@ impl Workload for Callers {
     fn apps(&self, _: &Plan) -> Apps {
         let users = users((0..CALLERS).map(|user| format!("u{user}")), "pw");
         let apps = Apps::from(Worker).users(users.into());
-        apps.registrar(RegistrarRules::default())
+        apps.registrar(RegistrationLimits::default())
     }
 
     fn start(&mut self, env: &mut Env) {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use callring_proto::app::{
     App, AppSelection, Apps, Call, Choose, Dial, Event, Login, Message, Method, OutOfDialogRoute,
-    RegistrarRules, Reply, Source, Users,
+    RegistrationLimits, Reply, Source, Users,
 };
 use callring_proto::sip::digest::Hash;
 
@@ -129,6 +129,6 @@ pub(crate) fn apps() -> Apps {
         .with(RedialApp)
         .chosen_by(Chooser)
         .users(users())
-        .registrar(RegistrarRules::default())
+        .registrar(RegistrationLimits::default())
         .logins(move |from| known.contains(&from.address).then(|| Arc::clone(&login)))
 }

@@ -2,7 +2,7 @@
 
 use callring_apps::b2bua::B2bua;
 use callring_apps::routing::Plan;
-use callring_proto::app::{Apps, Message, RegistrarRules, Source};
+use callring_proto::app::{Apps, Message, RegistrationLimits, Source};
 use callring_proto::cluster::policy::ReplicateFrom;
 use callring_testkit::{MS, OFFER, SECOND, World, replication, request, users};
 
@@ -19,7 +19,7 @@ fn cluster() -> World {
         })
     };
     let apps = Apps::from(B2bua::new(route)).users(users());
-    let apps = apps.registrar(RegistrarRules::default());
+    let apps = apps.registrar(RegistrationLimits::default());
     let mut world = World::new(5);
     world.start_with(&apps, &replication(5, ReplicateFrom::Early));
     world.advance(40 * SECOND);

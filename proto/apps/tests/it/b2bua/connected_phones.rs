@@ -2,7 +2,7 @@
 
 use callring_apps::B2bua;
 use callring_apps::routing::Plan;
-use callring_proto::app::{Apps, CdrSink, Message, MinorityPolicy, RegistrarRules, Source};
+use callring_proto::app::{Apps, CdrSink, Message, MinorityPolicy, RegistrationLimits, Source};
 use callring_proto::base::flow::Flow;
 use callring_proto::cluster::policy::ReplicateFrom;
 use callring_proto::io::Input;
@@ -32,7 +32,7 @@ impl Site {
             })
         };
         let apps = Apps::from(B2bua::new(route)).cdrs([CdrSink::File]);
-        let apps = apps.users(users()).registrar(RegistrarRules::default());
+        let apps = apps.users(users()).registrar(RegistrationLimits::default());
         // Both sides of a partition serve, and have every record.
         let apps = apps.minority(MinorityPolicy::Serve);
         let policy = replication(5, ReplicateFrom::Early);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use callring_apps::b2bua::B2bua;
 use callring_apps::b2bua::media_relay::Relay;
 use callring_apps::routing::{Balance, DialPlan, Peer, Redirects, RoutingConfig, Transfers};
-use callring_proto::app::{Apps, CdrSink, Login, Message, Method, RegistrarRules, Users};
+use callring_proto::app::{Apps, CdrSink, Login, Message, Method, RegistrationLimits, Users};
 use callring_proto::base::cdr::{CdrReceipt, RevisedCdr};
 use callring_proto::base::ids::CallId;
 use callring_proto::cluster::policy::Replication;
@@ -135,7 +135,7 @@ impl Setup {
             let lines = ["200", "201", "202"].map(line).concat();
             let users = Users::read(&lines, &[REALM.to_owned()]).unwrap();
             apps = apps
-                .registrar(RegistrarRules::default())
+                .registrar(RegistrationLimits::default())
                 .users(users.into());
         }
 

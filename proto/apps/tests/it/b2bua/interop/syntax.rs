@@ -2,7 +2,7 @@
 
 use callring_apps::B2bua;
 use callring_apps::routing::Plan;
-use callring_proto::app::{Apps, Message, Method, RegistrarRules, Source, Users};
+use callring_proto::app::{Apps, Message, Method, RegistrationLimits, Source, Users};
 use callring_proto::base::quota::Quotas;
 use callring_proto::sip::digest::Hash;
 use callring_proto::sip::uri::unescape;
@@ -170,7 +170,7 @@ fn name_of_a_registered_user_is_escaped_in_to() {
         Hash::Md5.secret("9#>", "example.com", "p")
     );
     let users = Users::read(&line, &["example.com".to_owned()]).unwrap();
-    let apps = Apps::from(B2bua::new(route)).registrar(RegistrarRules::default());
+    let apps = Apps::from(B2bua::new(route)).registrar(RegistrationLimits::default());
     let mut shard = B2buaFixture::running(apps.users(users.into()));
     let to = "<sip:9%23%3E@example.com>";
     let register = |cseq: u32, extra: &str| {
