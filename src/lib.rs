@@ -161,7 +161,7 @@ pub mod cluster {
     };
     #[doc(inline)]
     pub use callring_proto::cluster::view::{
-        ColdStartState, MemberInfo, MemberState, Metadata, Role, SharedIp, View,
+        MemberInfo, MemberState, Metadata, RecoveryState, Role, SharedIp, View,
     };
 }
 

@@ -38,12 +38,12 @@ fn source_rows(shards: impl Iterator<Item = SourcesSummary>) -> Vec<Source> {
 
     // While a change of a ban spreads, shards report different versions of it. The highest version
     // wins, as it does in the shards. `word` is the ban's status, which breaks a tie.
-    bans.dyn_sort_by_key(|ban| (ban.net, Reverse((ban.version, ban.word))));
+    bans.dyn_sort_by_key(|ban| (ban.net, Reverse((ban.version, ban.status))));
     bans.dedup_by_key(|ban| ban.net);
 
     // A ban has a row even without traffic, and also marks every source within its network. The ban
     // that ends last is applied last, so that `banned_s` and `banned_by` both describe that ban.
-    bans.dyn_sort_by_key(|ban| (ban.left_ms, ban.word));
+    bans.dyn_sort_by_key(|ban| (ban.left_ms, ban.status));
     for ban in &bans {
         by_network.entry(ban.net).or_default();
     }
@@ -53,7 +53,7 @@ fn source_rows(shards: impl Iterator<Item = SourcesSummary>) -> Vec<Source> {
             .filter(|(net, _)| ban.net.contains(**net))
         {
             row.banned_s = Some(ban.left_ms.div_ceil(1_000));
-            let banned_by = if ban.word == BanStatus::Flood {
+            let banned_by = if ban.status == BanStatus::Flood {
                 "flood"
             } else {
                 "operator"
@@ -149,11 +149,11 @@ mod tests {
     use super::BanStatus::{Flood, Operator};
     use super::*;
 
-    fn shard(net: &str, version: u32, word: BanStatus, left_ms: u32) -> SourcesSummary {
+    fn shard(net: &str, version: u32, status: BanStatus, left_ms: u32) -> SourcesSummary {
         let ban = Ban {
             net: net.parse().unwrap(),
             version,
-            word,
+            status,
             left_ms,
         };
         SourcesSummary {

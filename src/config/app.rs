@@ -60,7 +60,7 @@ pub struct AppConfig {
     /// What the node does after it has lost the majority.
     pub(crate) minority: MinorityPolicy,
     /// The per-source and per-node quotas.
-    pub shares: Quotas,
+    pub quotas: Quotas,
     /// The credentials that callring presents to peers.
     pub logins: Vec<PeerLogin>,
     /// The users who can authenticate; `None` disables digest authentication.
@@ -148,7 +148,7 @@ impl AppConfig {
             .minority(self.minority)
             .registrar_urls(self.registrar_urls().clone())
             .with_pbx_rules(self.pbx_rules())
-            .shares(self.shares.clone());
+            .quotas(self.quotas.clone());
 
         if let Some(users) = &self.users {
             apps = apps.users(users.read()?.into()).registrar(users.rules);

@@ -70,7 +70,7 @@ pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListene
         session_expires: session_expires(check, raw),
         flow_wait: Duration::from_secs(sip::FLOW_WAIT_S.value(check, raw)),
         minority: replication::MINORITY.value(check, raw),
-        shares: super::limits::quotas(check, raw),
+        quotas: super::limits::quotas(check, raw),
         logins: peer_credentials::validate_logins(&raw.peers, &mut check.problems),
         users: raw.registrar.validate(check, peer_users),
     };

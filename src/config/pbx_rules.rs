@@ -214,7 +214,7 @@ mod tests {
     fn push_needs_no_users_and_enables_no_registrar() {
         let text = file("", "[registrar]\npush_url = 'http://127.0.0.1/'");
         let apps = load_file(&text).unwrap().app.apps(None).unwrap();
-        assert!(apps.urls().push.is_some() && apps.registers().is_none());
+        assert!(apps.urls().push.is_some() && apps.registration_limits().is_none());
     }
 
     #[test]

@@ -338,17 +338,17 @@ fn node_config(
     if let Some(embedded) = embedded {
         node.config_hash ^= embedded.fingerprint();
 
-        // The program's own quotas (`granted`) take precedence over those in `[limits]` (`shares`).
+        // The program's own quotas take precedence over those in `[limits]`.
         let quotas = embedded
             .apps
-            .granted()
-            .unwrap_or(&config.app.shares)
+            .configured_quotas()
+            .unwrap_or(&config.app.quotas)
             .clone();
         let minority = match embedded.apps.minority_policy() {
             MinorityPolicy::Auto => config.app.minority,
             chosen => chosen,
         };
-        let apps = embedded.apps.shares(quotas).minority(minority);
+        let apps = embedded.apps.quotas(quotas).minority(minority);
         node.apps = config.app.tasks.iter().fold(apps, TaskConfig::add);
         node.tasks = embedded.tasks;
     }

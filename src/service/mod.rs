@@ -56,7 +56,7 @@ pub fn run(app: impl App) -> ExitCode {
     run_with(app, Tasks::builtin())
 }
 
-/// Like [`run`], with several applications or with your own tasks. [`Apps::shares`] overrides the
+/// Like [`run`], with several applications or with your own tasks. [`Apps::quotas`] overrides the
 /// call, memory and source limits in `[limits]`.
 pub fn run_with(apps: impl Into<Apps>, tasks: Tasks) -> ExitCode {
     /// Run a callring node with this program's application

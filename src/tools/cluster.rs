@@ -148,8 +148,8 @@ impl Cluster {
     ///
     /// # Errors
     /// If it does not become ready.
-    pub fn stranger(&self, name: &str, pki: &Path) -> io::Result<NodeProcess> {
-        self.spawn(&format!("stranger-{name}"), name, pki)
+    pub fn start_outsider(&self, name: &str, pki: &Path) -> io::Result<NodeProcess> {
+        self.spawn(&format!("outsider-{name}"), name, pki)
     }
 
     /// Starts an auxiliary server and waits until it listens on `at`. An emergency stop kills it

@@ -60,7 +60,7 @@ exercise! {
     doubled 1_000 "duplicated frames",
     late_probes 3_000 "requests after the end",
     timer_byes 500 "BYEs caused by timers",
-    books 90 "audits of counters and replicas",
+    audits 90 "audits of counters and replicas",
     registered 0 "responses to REGISTER",
     questions 0 "requests to a remote application",
     address_moves 0 "moves of the virtual IP",

@@ -142,7 +142,7 @@ fn node(me: MemberId, view: &Arc<View>) -> Node {
             ..Replication::default()
         },
         sealer: sealer(),
-        apps: Apps::from(Answer::default()).shares(quotas),
+        apps: Apps::from(Answer::default()).quotas(quotas),
         view: Arc::clone(view),
         seed: [9; 32],
         joined_by: None,

@@ -152,7 +152,7 @@ impl World {
 
         let deadline = plan.audit_time() + self.workload.audit_delay() + RUN_TIMEOUT;
         self.run_until(deadline, |world| {
-            world.env.exercise.books > 0 && world.workload.is_done(&world.env)
+            world.env.exercise.audits > 0 && world.workload.is_done(&world.env)
         });
         if plan.combination.is_some() {
             self.check_observations();
@@ -225,7 +225,7 @@ impl World {
     fn audit(&mut self) {
         let env = &mut self.env;
         if self.audit_retries == 0 {
-            env.exercise.books += 1;
+            env.exercise.audits += 1;
             self.workload.on_audit(env);
         }
 

@@ -90,7 +90,7 @@ impl ReplayCluster {
         let node = self.index_of(flow.ingress);
         let member = node.and_then(|node| self.cluster.member(node));
         if let Some((connection, member)) = flow.connection.as_mut().zip(member) {
-            Arc::make_mut(connection).life = member.incarnation;
+            Arc::make_mut(connection).incarnation = member.incarnation;
         }
         flow
     }

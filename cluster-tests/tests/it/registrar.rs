@@ -39,13 +39,13 @@ fn challenged(node: SocketAddr, q: &str) -> (ManualUa, String) {
     phone.expect("401 REGISTER", TIMEOUT);
     let mut digest =
         DigestClient::new(Arc::new(Login::new("bob", PASSWORD).expect("a plain name")));
-    digest.hear(&phone.received[0].1);
+    digest.on_challenge(&phone.received[0].1);
     let signed = SignedRequest {
         method: "REGISTER",
         uri: "sip:example.com",
         body: b"",
     };
-    let (name, value) = digest.show(&signed, "cnonce").remove(0);
+    let (name, value) = digest.authorization_fields(&signed, "cnonce").remove(0);
     let rest = format!(";q={q}\r\n{name}: {value}\r\nContent-Length");
     let text = to_bob(&phone, "REGISTER", 2).replace("\r\nContent-Length", &rest);
     (phone, text)

@@ -85,7 +85,7 @@ pub enum Command {
     /// Counts the leg towards the call limits of the peer with this name.
     Enter(String),
     /// Records a call attempt that exceeded this peer's limit.
-    TurnedAway(String, PeerLimitExceeded),
+    PeerLimitExceeded(String, PeerLimitExceeded),
     /// Gives the reason for the call's end. With a status, the reason applies only if the call is
     /// rejected with that status.
     Explain(Option<u16>, Outcome),
@@ -167,13 +167,13 @@ pub struct CallContext<'a> {
     /// All legs of the call.
     pub legs: &'a SipCall,
     /// See [`Call::is_looped_back`].
-    pub came_back: bool,
+    pub is_looped_back: bool,
     /// The worker thread's [`PeerTable`], with the peers' call counts and health.
-    pub books: &'a PeerTable,
+    pub peer_table: &'a PeerTable,
     /// The current time, used for the peer table. `Call` does not expose it.
     pub now: Instant,
     /// When the call started. See [`Call::age`].
-    pub born: Instant,
+    pub started: Instant,
     /// Whether the call gets a CDR, so that [`Command::NameRoute`] has an effect.
     pub has_cdr: bool,
     /// The call's current owner. See [`Call::random`].
@@ -209,7 +209,7 @@ impl<'a, S> Call<'a, S> {
     /// Returns the time since the call started, including time under previous owners.
     #[must_use]
     pub fn age(&self) -> Duration {
-        self.context.now.since(self.context.born)
+        self.context.now.since(self.context.started)
     }
 
     /// Returns a pseudo-random number that is unpredictable outside the cluster. It is derived from
@@ -273,11 +273,11 @@ impl<'a, S> Call<'a, S> {
     /// source creates a loop (RFC 3261 16.3).
     #[must_use]
     pub fn is_looped_back(&self) -> bool {
-        self.context.came_back
+        self.context.is_looped_back
     }
 
     fn peer_table(&self) -> &'a PeerTable {
-        self.context.books
+        self.context.peer_table
     }
 
     /// Checks the limits of `peer`, one of [`App::peers`], and records the attempt if it exceeds
@@ -299,7 +299,7 @@ impl<'a, S> Call<'a, S> {
         }
 
         if let Err(exceeded) = result {
-            self.push_command(Command::TurnedAway(peer.to_owned(), exceeded));
+            self.push_command(Command::PeerLimitExceeded(peer.to_owned(), exceeded));
         }
         result
     }

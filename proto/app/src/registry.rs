@@ -61,7 +61,7 @@ pub trait Choose: Send + Sync + 'static {
 
     /// Returns where the call should start. It is called on the node that receives the request,
     /// before authentication.
-    fn placing(&self, request: &Message, source: Source<'_>) -> PlacementHint<'_> {
+    fn placement_hint(&self, request: &Message, source: Source<'_>) -> PlacementHint<'_> {
         let _ = (request, source);
         PlacementHint::default()
     }
@@ -181,7 +181,7 @@ pub struct Apps {
     urls: Arc<RegistrarUrls>,
     /// The rules of each PBX, by the name of its peer.
     pbx_rules: Arc<BTreeMap<String, PbxRules>>,
-    /// The per-source quotas. See [`Apps::shares`].
+    /// The per-source quotas. See [`Apps::quotas`].
     quotas: Option<Arc<Quotas>>,
     cdr_sinks: Vec<CdrSink>,
     /// A sink that other members have, and that this node should have too.
@@ -313,7 +313,7 @@ impl Apps {
     /// Sets the per-source quotas. By default a node uses [`Quotas::default`], and a shard that
     /// runs outside a node enforces no quotas.
     #[must_use]
-    pub fn shares(mut self, quotas: Quotas) -> Self {
+    pub fn quotas(mut self, quotas: Quotas) -> Self {
         self.quotas = Some(quotas.into());
         self
     }
@@ -345,9 +345,9 @@ impl Apps {
         self.cdr_sinks.iter().copied().chain(self.missing_cdr_sink)
     }
 
-    /// Returns the quotas set with [`Apps::shares`].
+    /// Returns the quotas set with [`Apps::quotas`].
     #[must_use]
-    pub fn granted(&self) -> Option<&Quotas> {
+    pub fn configured_quotas(&self) -> Option<&Quotas> {
         self.quotas.as_deref()
     }
 
@@ -358,9 +358,9 @@ impl Apps {
 
     /// As [`Choose::placing`].
     #[doc(hidden)]
-    pub fn placing(&self, request: &Message, source: Source<'_>) -> PlacementHint<'_> {
+    pub fn placement_hint(&self, request: &Message, source: Source<'_>) -> PlacementHint<'_> {
         match &self.router {
-            Some(router) => router.placing(request, source),
+            Some(router) => router.placement_hint(request, source),
             None => PlacementHint::default(),
         }
     }
@@ -437,7 +437,7 @@ impl Apps {
 
     /// Returns the registrar's rules, or `None` if it is disabled or no users are configured.
     #[must_use]
-    pub fn registers(&self) -> Option<RegistrationLimits> {
+    pub fn registration_limits(&self) -> Option<RegistrationLimits> {
         if self.has_users() {
             self.registrar
         } else {
@@ -573,7 +573,7 @@ impl Apps {
     /// requests to a server.
     #[doc(hidden)]
     pub fn has_bindings(&self) -> bool {
-        self.registers().is_some() || self.proxying(&Method::Register).is_some()
+        self.registration_limits().is_some() || self.proxying(&Method::Register).is_some()
     }
 
     /// As [`Choose::is_unverified`].

@@ -44,7 +44,7 @@ pub(crate) fn header_uri<'m>(message: &'m Message, name: &str) -> &'m str {
 /// Returns this shard's (worker thread's) table of the configured peers, with their load and their
 /// health.
 pub(crate) fn peer_table<'a, S>(call: &Call<'a, S>) -> &'a PeerTable {
-    call.context().books
+    call.context().peer_table
 }
 
 /// Returns whether a UA is reached over IPv6: on its `flow`, or else at the address in `uri`.

@@ -119,7 +119,8 @@ pub struct Connection {
     /// The transport; never [`Transport::Udp`].
     pub transport: Transport,
     /// The incarnation of the member in which the connection was opened.
-    pub life: Incarnation,
+    #[serde(rename = "life")]
+    pub incarnation: Incarnation,
     /// The connection's number within that incarnation; see [`Connection::number`].
     pub number: u64,
     /// The local address. If it moves to another member, that member can make the client reconnect.
@@ -242,7 +243,7 @@ impl Flow {
         (transport, remote, &advertise, &proven).hash(&mut hasher);
         let connection = Connection {
             transport,
-            life: member.incarnation,
+            incarnation: member.incarnation,
             // The low bit marks the connection as outbound.
             number: hasher.finish() | 1,
             local: (Ipv4Addr::UNSPECIFIED, 0).into(),
@@ -276,7 +277,7 @@ impl Flow {
             Some(connection) if connection.is_ours() && remote != self.remote => {
                 let member = MemberId {
                     node: self.ingress,
-                    incarnation: connection.life,
+                    incarnation: connection.incarnation,
                 };
                 let listener = OutboundListener {
                     index: self.listener,
@@ -314,7 +315,7 @@ impl Flow {
         Some(FlowId {
             member: MemberId {
                 node: self.ingress,
-                incarnation: connection.life,
+                incarnation: connection.incarnation,
             },
             number: connection.number,
         })
@@ -404,7 +405,7 @@ mod tests {
                     assert!(!is_outbound(number));
                     let connection = Connection {
                         transport: Transport::Tcp,
-                        life: Incarnation::default(),
+                        incarnation: Incarnation::default(),
                         number,
                         local: ([192, 0, 2, 1], 5060).into(),
                         proxied: false,

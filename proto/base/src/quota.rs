@@ -180,7 +180,8 @@ pub struct Ban {
     /// Of two entries for the same network, the higher version wins.
     pub version: u32,
     /// The reason for the ban, or that it was lifted.
-    pub word: BanStatus,
+    #[serde(rename = "word")]
+    pub status: BanStatus,
     /// The remaining duration in milliseconds.
     pub left_ms: u32,
 }

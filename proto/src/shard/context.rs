@@ -246,7 +246,7 @@ impl ShardContext {
 
     /// Installs a user table. With a registrar, its realms are the cluster's own domains.
     pub(crate) fn set_users(&mut self, users: Arc<Users>) {
-        if self.apps.registers().is_some() {
+        if self.apps.registration_limits().is_some() {
             self.peers.set_local_domains(users.domains());
         }
         self.auth.users = Some(users);
@@ -280,7 +280,7 @@ impl ShardContext {
 
     /// Returns the node's resource quotas, if any are configured.
     pub(crate) fn quotas(&self) -> Option<&Quotas> {
-        self.apps.granted()
+        self.apps.configured_quotas()
     }
 
     /// Returns whether `calls` reaches this shard's part of the limit on legless calls, which are

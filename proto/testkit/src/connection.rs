@@ -15,7 +15,7 @@ use crate::{CALLER, World, crlf, member, response};
 pub fn accepted_flow(udp: Flow, number: u64, transport: Transport, proven: TlsIdentity) -> Flow {
     let connection = Connection {
         transport,
-        life: member(0).incarnation,
+        incarnation: member(0).incarnation,
         number: Connection::number(number, ShardPosition { index: 0, of: 1 }),
         local: "192.0.2.1:5060".parse().unwrap(),
         proxied: false,

@@ -20,7 +20,7 @@ const CARRIER: &str = "100.1.1.1:5070";
 fn world(nodes: usize, change: impl Fn(&mut Quotas)) -> World {
     let mut quotas = Quotas::default();
     change(&mut quotas);
-    World::with_apps(nodes, |apps| apps.shares(quotas.clone()))
+    World::with_apps(nodes, |apps| apps.quotas(quotas.clone()))
 }
 
 fn send(world: &mut World, (from, node): (&str, usize), text: impl Display) {

@@ -340,7 +340,9 @@ fn flow_of_earlier_incarnation_is_not_reused() {
     let mut world = World::early(1);
     let conn = UaConnection::tcp(&mut world, 0, 1);
     let mut flow = conn.flow.clone();
-    Arc::make_mut(flow.connection.as_mut().unwrap()).life.boot += 1;
+    Arc::make_mut(flow.connection.as_mut().unwrap())
+        .incarnation
+        .boot += 1;
     let bytes = request("INFO", "c", 1, "x", "").bytes();
     for (flow, sent) in [(flow, ""), (conn.flow, "INFO")] {
         let bytes = bytes.clone();
@@ -355,7 +357,7 @@ fn a_connection_outlives_a_false_alarm() {
     let mut world = World::early(1);
     let mut conn = UaConnection::tcp(&mut world, 0, 1);
     let connection = Arc::make_mut(conn.flow.connection.as_mut().unwrap());
-    connection.life.number -= 1;
+    connection.incarnation.number -= 1;
     register(&mut world, &mut conn, 1);
     assert_eq!(world.advance(100 * MS), "200 REGISTER");
     assert!(super::registrar::users(&mut world, 0)[0].bindings[0].is_reachable);

@@ -143,7 +143,7 @@ fn value_is_visible_until_removed_or_expired() {
     for node in 0..4 {
         assert_eq!(fixture.run(node, "get desk"), "alice");
     }
-    assert_eq!(fixture.run(1, "get door"), "none");
+    assert_eq!(fixture.run(1, "get lock"), "none");
     let owned = (0..4).map(|node| fixture.world.summary(node).shared_records);
     assert_eq!(owned.sum::<u64>(), 1);
     assert_eq!(fixture.run(2, "remove desk"), "wrote none");
@@ -215,21 +215,21 @@ fn concurrent_increments_apply_exactly_once() {
 #[test]
 fn partition_converges_and_keeps_removals() {
     let mut fixture = Fixture::of(4);
-    assert_eq!(fixture.run(0, "put door open 600"), "wrote open");
+    assert_eq!(fixture.run(0, "put lock open 600"), "wrote open");
     assert_eq!(fixture.run(0, "put desk empty 600"), "wrote empty");
     fixture.world.advance(SECOND);
     fixture.world.split(&[0, 1]);
     fixture.world.advance(10 * SECOND);
     assert_eq!(fixture.run(0, "put desk west 600"), "wrote west");
     assert_eq!(fixture.run(2, "put desk east 600"), "wrote east");
-    assert_eq!(fixture.run(3, "remove door"), "wrote none");
+    assert_eq!(fixture.run(3, "remove lock"), "wrote none");
     fixture.world.heal();
     fixture.world.advance(30 * SECOND);
     let desk = fixture.run(0, "get desk");
     assert!(desk == "west" || desk == "east", "{desk}");
     for node in 0..4 {
         assert_eq!(fixture.run(node, "get desk"), desk);
-        assert_eq!(fixture.run(node, "get door"), "none");
+        assert_eq!(fixture.run(node, "get lock"), "none");
     }
 }
 

@@ -179,7 +179,7 @@ fn check_rport(request: &Entry, response: &Entry, findings: &mut Vec<Finding>) {
     }
 }
 
-/// Whether the response is built anew for each copy of its request (RFC 3261 8.2.7). Its nonce and
+/// Whether the response is built again for each copy of its request (RFC 3261 8.2.7). Its nonce and
 /// the remaining lifetimes of its bindings then depend on the time.
 fn is_stateless(response: &Message) -> bool {
     *response.method() == Method::Register || matches!(response.status(), Some(401 | 407))

@@ -68,7 +68,7 @@ impl NodeSetup {
         };
 
         let is_joining = plan.stores.is_some() || env.nodes.live().next().is_some();
-        let apps = apps.shares(Quotas::default()).minority(plan.minority);
+        let apps = apps.quotas(Quotas::default()).minority(plan.minority);
         Self {
             identity: identity(node, Incarnation { number, boot }),
             clock: Clock::new(env.now, first, NOMINAL_PPM - plan.skew_ppm + skew),

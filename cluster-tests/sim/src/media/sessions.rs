@@ -153,7 +153,7 @@ impl SessionChecks {
         phones: &Phones,
         check: impl Fn(CallId, usize, &Call) -> Result<(), String>,
     ) {
-        if env.now + SETTLED_FOR < env.plan.audit_time() || env.exercise.books > 0 {
+        if env.now + SETTLED_FOR < env.plan.audit_time() || env.exercise.audits > 0 {
             return;
         }
 

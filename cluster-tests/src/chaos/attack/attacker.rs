@@ -26,7 +26,7 @@ pub(super) enum Attack {
     /// Calls with the largest accepted SDP, held until the attack ends.
     Hoard,
     /// INVITEs that are never acknowledged, as from a spoofed source address.
-    Deaf,
+    NeverReads,
     /// The same few INVITEs over and over, and CANCELs that match no transaction.
     Replays,
     /// INVITEs with random bytes changed.

@@ -143,7 +143,7 @@ pub fn siege(options: &Options) -> Report {
         (Attack::Calls, "edge", 4_096),
         (Attack::OldTags, "member", 192),
         (Attack::Hoard, "member", 192),
-        (Attack::Deaf, "member", 192),
+        (Attack::NeverReads, "member", 192),
     ];
     let only = std::env::var("CALLRING_ATTACK").unwrap_or_default();
     for (attack, role, budget_mb) in all {
@@ -160,7 +160,7 @@ pub fn siege(options: &Options) -> Report {
         if options.strict {
             let started = Instant::now();
             // An unacknowledged call lasts for 64*T1.
-            let timeout = Duration::from_secs(if attack == Attack::Deaf { 92 } else { 60 });
+            let timeout = Duration::from_secs(if attack == Attack::NeverReads { 92 } else { 60 });
             let back = eventually(timeout, || scenario.memory("VmRSS") <= before + RETAINED_MB);
             let text = format!(
                 "{before} MiB before, {} after {:.0?}",
@@ -188,7 +188,7 @@ pub fn soak(options: &Options) -> Report {
     };
     target_all(&scenario);
     let mix = [
-        (Attack::Deaf, 40),
+        (Attack::NeverReads, 40),
         (Attack::OldTags, 25),
         (Attack::Mutated, 20),
         (Attack::Replays, 10),

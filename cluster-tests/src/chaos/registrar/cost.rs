@@ -75,7 +75,7 @@ pub fn cpu(size: &Size) -> Report {
         ..batch
     };
     scenario.measure(
-        "birth with its 401",
+        "first registration with its 401",
         &scenario.batch(RegisterAction::Change),
     );
     let batch = challenged(scenario.batch(RegisterAction::Refresh));

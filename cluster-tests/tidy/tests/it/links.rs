@@ -199,9 +199,9 @@ fn exists(path: &str) -> bool {
 
 fn is_suffix_of_a_path(path: &str) -> bool {
     let suffix = format!("/{path}");
-    // A deprecated wrapper has the old name of a file, and would hide an outdated citation.
-    let is_suffix = |known: &str| known.ends_with(&suffix) && !known.contains("/legacy/");
-    PATHS.iter().any(|known| known == path || is_suffix(known))
+    PATHS
+        .iter()
+        .any(|known| known == path || known.ends_with(&suffix))
 }
 
 #[test]

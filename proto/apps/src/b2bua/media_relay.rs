@@ -288,7 +288,7 @@ impl Relay {
             (Some(DeferredEvent::Invite { is_looped_back }), Some((id, _))) => {
                 let mut commands = Vec::new();
                 let mut context = call.context();
-                context.came_back = is_looped_back;
+                context.is_looped_back = is_looped_back;
                 let mut inner = Call::new(context, &mut call.state.b2bua, &mut commands);
                 attempt::on_invite(self.router(), &mut inner, id, &invite);
                 relay_queue::intercept(self.router(), &mut call, commands);

@@ -85,7 +85,7 @@ pub(super) fn adapt_offer<S>(
         return offer;
     }
 
-    let requirement = of_callee(router, call, &state.current_target, dial.way.as_deref());
+    let requirement = of_callee(router, call, &state.current_target, dial.flow.as_deref());
     let mut sdp = Description::parse(&offer);
     let profile = requirement.profile(&Description::parse(original), &Description::parse(""));
 

@@ -371,7 +371,7 @@ pub(super) fn invite_being_dialled(call: &Call<'_, Relayed>) -> Option<Message> 
 
 /// Puts the rewritten offer that suits its callee into the current leg's INVITE.
 fn insert_offer(router: &dyn Router, call: &mut Call<'_, Relayed>, dial: &mut Dial) {
-    let kind = CalleeKind::of(dial.way.as_deref(), &dial.target);
+    let kind = CalleeKind::of(dial.flow.as_deref(), &dial.target);
     let needs_second = match &call.state.offers {
         [Some(first), Some(second)] => kind.needs_second(first.as_bytes(), second.as_bytes()),
         _ => false,

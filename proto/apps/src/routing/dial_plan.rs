@@ -114,7 +114,7 @@ impl Choose for DialPlan {
         self.application(request, source)
     }
 
-    fn placing(&self, request: &Message, source: Source<'_>) -> PlacementHint<'_> {
+    fn placement_hint(&self, request: &Message, source: Source<'_>) -> PlacementHint<'_> {
         self.placement(request, source)
     }
 

@@ -47,6 +47,7 @@ impl Users {
 
     /// The HA1 of `user` in `realm` for `hash`.
     #[must_use]
+    #[doc(hidden)]
     pub fn secret(&self, user: &str, realm: &str, hash: Hash) -> Option<&Ha1> {
         self.get(user, realm)?.secret(hash)
     }
@@ -54,6 +55,7 @@ impl Users {
     /// The algorithms to offer: those for which the From user has an HA1, since some user agents
     /// always pick the first challenge. An unknown user is offered those that most users have.
     #[must_use]
+    #[doc(hidden)]
     pub fn hashes(&self, request: &Message, realm: &str) -> Vec<Hash> {
         let from = request.from().ok();
         let user = from.and_then(|from| from.uri.user_text());

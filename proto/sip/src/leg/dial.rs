@@ -42,7 +42,7 @@ pub struct Dial {
     /// The flow (connection or UDP address pair) on which the UA registered. If set, it is used
     /// instead of the Contact address.
     #[doc(hidden)]
-    pub way: Option<Box<Flow>>,
+    pub flow: Option<Box<Flow>>,
 }
 
 impl Dial {
@@ -61,7 +61,7 @@ impl Dial {
             others: false,
             is_emergency: false,
             session_expires: None,
-            way: None,
+            flow: None,
         }
     }
 
@@ -77,7 +77,7 @@ impl Dial {
             } else {
                 binding.routes.clone()
             },
-            way: direct.then(|| Box::new(binding.flow.clone())),
+            flow: direct.then(|| Box::new(binding.flow.clone())),
             ..Self::new(&binding.uri, from)
         }
     }
@@ -106,7 +106,7 @@ impl Dial {
         // A connection can fail unnoticed, so the interval is shorter for a UA that has registered
         // over one. We are the refresher, because we can reach that UA again through its next
         // registration (FLOWS.md F3.4).
-        let is_connected = self.way.as_ref().is_some_and(|flow| flow.is_stream());
+        let is_connected = self.flow.as_ref().is_some_and(|flow| flow.is_stream());
         let session_expires = if is_connected {
             format!("{};refresher=uac", seconds.clamp(MIN_SE, REGISTERED_SE))
         } else {

@@ -116,7 +116,7 @@ impl DialState {
             target_set: None,
             has_alternative: dial.others,
             is_emergency: dial.is_emergency,
-            is_to_binding: dial.way.is_some(),
+            is_to_binding: dial.flow.is_some(),
             silent_until: None,
         }
     }

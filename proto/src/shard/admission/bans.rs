@@ -81,7 +81,7 @@ impl BanList {
         let ban = Ban {
             net,
             version,
-            word: kind,
+            status: kind,
             left_ms: millis(duration),
         };
         self.merge(ban, now).then_some(ban)
@@ -93,7 +93,7 @@ impl BanList {
         let net = ban.net;
         let version = ban.version;
         // `word` is the ban's status: imposed for a flood or by an operator, or lifted.
-        let kind = ban.word;
+        let kind = ban.status;
 
         let applies = match self.entries.get(&net) {
             Some(existing) => (existing.version, existing.kind) < (version, kind),
@@ -124,7 +124,7 @@ impl BanList {
         let ban = |(net, entry): (&Net, &Entry)| Ban {
             net: *net,
             version: entry.version,
-            word: entry.kind,
+            status: entry.kind,
             left_ms: millis(entry.until.since(now)),
         };
         self.entries.iter().map(ban).collect()

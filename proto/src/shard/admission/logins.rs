@@ -136,7 +136,7 @@ impl AdmissionControl<'_> {
         forbidden_method: Option<u64>,
         now: Instant,
     ) {
-        let configured = self.apps.granted().and_then(|quotas| quotas.ban);
+        let configured = self.apps.configured_quotas().and_then(|quotas| quotas.ban);
         let block_time = configured.unwrap_or(Quotas::BAN);
         if block_time.is_zero() {
             return;

@@ -196,7 +196,7 @@ impl Admission {
             .bans
             .all(now)
             .into_iter()
-            .filter(|ban| ban.word != BanStatus::Lifted);
+            .filter(|ban| ban.status != BanStatus::Lifted);
         SourcesSummary {
             sources: sources.collect(),
             bans: bans.take(max).collect(),
@@ -284,7 +284,7 @@ impl AdmissionControl<'_> {
     /// Charges an unparsed message to its source. Returns false if it must be dropped.
     pub(crate) fn admit_unparsed(&mut self, flow: &Flow, bytes: &[u8], now: Instant) -> bool {
         // `granted` returns the configured limits. Without them, no source is limited individually.
-        if self.apps.granted().is_none() {
+        if self.apps.configured_quotas().is_none() {
             return true;
         }
 
@@ -386,7 +386,7 @@ impl AdmissionControl<'_> {
     /// Charges a new call to its source. Returns the counter label if the call must be shed for
     /// overload.
     pub(crate) fn check_load(&mut self, flow: &Flow, now: Instant) -> Option<&'static str> {
-        if self.apps.granted().is_none() {
+        if self.apps.configured_quotas().is_none() {
             let overloaded = self.admission_state.shedder.rejects_non_peers();
             return overloaded.then_some("overloaded");
         }
@@ -435,7 +435,7 @@ impl AdmissionControl<'_> {
         invite: &Message,
         load: CallLoad,
     ) -> Option<&'static str> {
-        let quotas = self.apps.granted()?;
+        let quotas = self.apps.configured_quotas()?;
         let entry = self
             .admission_state
             .table
@@ -497,7 +497,7 @@ impl AdmissionControl<'_> {
     }
 
     fn on_ban_changed(&mut self, ban: Ban, now: Instant) {
-        match ban.word {
+        match ban.status {
             BanStatus::Flood => self.report_registered(ban.net, None, now),
             BanStatus::Lifted => self.admission_state.logins.forget(ban.net),
             BanStatus::Operator => {}
@@ -513,7 +513,7 @@ impl AdmissionControl<'_> {
     /// Returns how long an automatic ban of the source lasts. It is zero for a peer, which is never
     /// banned automatically.
     fn ban_duration(&mut self, flow: &Flow) -> Duration {
-        let configured = self.apps.granted().and_then(|quotas| quotas.ban);
+        let configured = self.apps.configured_quotas().and_then(|quotas| quotas.ban);
         let entry = self
             .admission_state
             .table

@@ -58,7 +58,7 @@ impl AdmissionControl<'_> {
     /// by its cost, and that time may be at most `BURST_S` ahead of the clock. Each shard allows
     /// its part of the rate.
     fn try_charge_rate(&mut self, flow: &Flow, now: Instant) -> bool {
-        let Some(quotas) = self.apps.granted() else {
+        let Some(quotas) = self.apps.configured_quotas() else {
             return true;
         };
 

@@ -104,11 +104,11 @@ impl CallRunner<'_> {
             id: self.key,
             leg,
             legs: &call.sip,
-            came_back: is_looped(&self.cx.ids.sealer, &event),
-            books: &self.cx.peers,
+            is_looped_back: is_looped(&self.cx.ids.sealer, &event),
+            peer_table: &self.cx.peers,
             user: call.user.as_deref(),
             sealer: &self.cx.ids.sealer,
-            born: call.started,
+            started: call.started,
             has_cdr: call.accounting.cdr.is_some(),
             owner: self.cx.node.me(),
             now,
@@ -243,7 +243,7 @@ impl CallRunner<'_> {
             Command::FindPhones(user) => request_bindings(self.cx, self.key, &user, now),
             Command::RefuseSignal(reason) => call.signal_rejection = Some(reason),
             Command::Enter(peer) => self.count_for_peer(id, peer, now),
-            Command::TurnedAway(peer, exceeded) => self.on_peer_limit(&peer, exceeded, now),
+            Command::PeerLimitExceeded(peer, exceeded) => self.on_peer_limit(&peer, exceeded, now),
             Command::Request(mark, draft) => {
                 outcome =
                     self.requests()

@@ -68,7 +68,7 @@ impl Dialer<'_> {
 
         // `way` is the flow of a binding, if the leg calls a registered endpoint.
         let started = match udp_destination(&dial.target, &dial.routes) {
-            _ if dial.way.is_some() => self.begin_to_binding(id, dial),
+            _ if dial.flow.is_some() => self.begin_to_binding(id, dial),
             Some(remote) => self.begin_leg(id, dial, remote, selection),
             None => self.begin_unresolved(id, dial, now),
         };
@@ -119,7 +119,7 @@ impl Dialer<'_> {
 
     /// Starts a leg to a binding, over the flow that it registered on (NAMES.md N15).
     fn begin_to_binding(&mut self, id: LegId, dial: &Dial) -> Result<(), CallError> {
-        let out_flow = dial.way.as_deref();
+        let out_flow = dial.flow.as_deref();
         let flow = out_flow
             .and_then(|out_flow| self.cx.flows(self.key).binding_flow(out_flow))
             .ok_or_else(|| CallError::NoAddress(dial.target.clone()))?;
@@ -270,7 +270,7 @@ pub(crate) fn apply_peer_rules(
         return FlowSelection::Immediate;
     };
 
-    if dial.routes.is_empty() && dial.way.is_none() {
+    if dial.routes.is_empty() && dial.flow.is_none() {
         dial.routes.extend(peer.route_to(&dial.target));
     }
 

@@ -79,7 +79,7 @@ pub(crate) struct NodeCounts {
 impl NodeCounts {
     /// Returns `None` unless there are several shards and a small limit is configured.
     pub(crate) fn new(apps: &Apps, own_shard: u16, shards: u16) -> Option<Box<Self>> {
-        let quotas = apps.granted()?;
+        let quotas = apps.configured_quotas()?;
         let limits = [quotas.calls, quotas.calls_per_source];
         let smallest = limits.into_iter().flatten().min()?;
         if shards <= 1 || smallest >= SPLIT_LIMIT_MIN * u32::from(shards) {

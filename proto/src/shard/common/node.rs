@@ -86,7 +86,7 @@ impl LocalNode {
                 .map(|info| info.id)
         };
         // `boot` identifies one run of a process. The connection names the run that accepted it.
-        member.is_none_or(|member| member.incarnation.boot != connection.life.boot)
+        member.is_none_or(|member| member.incarnation.boot != connection.incarnation.boot)
     }
 
     /// Installs a new membership view. Returns the previous one.

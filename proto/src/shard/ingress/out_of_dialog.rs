@@ -289,7 +289,7 @@ impl IngressHandler<'_> {
         let me = self.cx.node.me();
         let get_hint = || {
             let source = cx.peers.source_of(&inbound.flow);
-            cx.apps.placing(&inbound.request, source)
+            cx.apps.placement_hint(&inbound.request, source)
         };
         // A panic here is reported when the application is selected.
         let PlacementHint { label, affinity } =
@@ -320,7 +320,7 @@ impl IngressHandler<'_> {
 
     /// Returns whether a request that is not from a peer has the User-Agent of a blocked scanner.
     fn is_scanner(&self, request: &Message, flow: &Flow) -> bool {
-        let quotas = self.cx.apps.granted();
+        let quotas = self.cx.apps.configured_quotas();
         let names = quotas.map_or(&[][..], |quotas| &quotas.scanners);
         if names.is_empty() {
             return false;

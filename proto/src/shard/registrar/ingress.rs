@@ -13,7 +13,7 @@ use callring_sip::registrar::screen;
 
 /// Handles a REGISTER. Returns false if the registrar is disabled.
 pub(super) fn register(cx: &mut ShardContext, inbound: &InboundRequest, now: Instant) -> bool {
-    if cx.apps.registers().is_none() {
+    if cx.apps.registration_limits().is_none() {
         return false;
     }
     let Some(users) = cx.auth.users.clone() else {

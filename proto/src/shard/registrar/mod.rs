@@ -450,7 +450,7 @@ fn needs_server_connection(cx: &ShardContext, user: &str, request: &Message, flo
 /// Returns the rules for a REGISTER from `flow`, with the user's binding limit `contacts`.
 fn policy_for(cx: &ShardContext, flow: &Flow, contacts: Option<usize>) -> RegisterPolicy {
     let apps = &cx.apps;
-    let mut rules = apps.registers().unwrap_or_default();
+    let mut rules = apps.registration_limits().unwrap_or_default();
     rules.contacts = contacts.map_or(rules.contacts, |max| max.min(CONTACTS_MAX));
     RegisterPolicy {
         rules,

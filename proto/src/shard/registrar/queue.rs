@@ -165,7 +165,7 @@ impl RegisterQueue {
     ) -> bool {
         self.count_arrival(now);
         let passes = self.may_bypass() && !cx.cluster.is_congested();
-        if passes || cx.apps.registers().is_none() {
+        if passes || cx.apps.registration_limits().is_none() {
             return register(cx, inbound, now);
         }
 

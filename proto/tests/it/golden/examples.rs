@@ -55,7 +55,7 @@ fn flow() -> Flow {
 fn connected() -> Flow {
     let connection = Connection {
         transport: Transport::Tls,
-        life: member("sip-1", 3).incarnation,
+        incarnation: member("sip-1", 3).incarnation,
         number: 602,
         local: "[2001:db8::1]:5061".parse().expect("an address"),
         proxied: true,
@@ -432,7 +432,7 @@ fn member_frames(member: MemberId) -> Vec<(&'static str, Frame)> {
     let ban = Ban {
         net: "192.0.2.0/24".parse().unwrap(),
         version: 2,
-        word: BanStatus::Operator,
+        status: BanStatus::Operator,
         left_ms: 60_000,
     };
     vec![

@@ -84,7 +84,7 @@ fn world_with(change: impl Fn(&mut Quotas)) -> World {
     let mut quotas = Quotas::default();
     change(&mut quotas);
     let (mut world, policy) = (World::new(3), Replication::default());
-    world.start_with(&Apps::from(LoggingApp).shares(quotas), &policy);
+    world.start_with(&Apps::from(LoggingApp).quotas(quotas), &policy);
     world.advance(5 * SECOND);
     world
 }

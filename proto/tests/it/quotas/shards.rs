@@ -25,7 +25,7 @@ fn small_limit_is_exact_across_shards() {
     (quotas.calls, quotas.calls_per_source) = (Some(9), Some(6));
     let shard = |number: u8| {
         let apps = cluster_config(0, Scope::Node, &[], &Replication::default()).apps;
-        let mut config = shard_config(apps.shares(quotas.clone()));
+        let mut config = shard_config(apps.quotas(quotas.clone()));
         (config.shard, config.shards, config.seed) = (number.into(), 8, [number; 32]);
         config
     };

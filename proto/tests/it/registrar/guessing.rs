@@ -33,7 +33,7 @@ impl Site {
 
     fn cluster(nodes: usize) -> Self {
         Self::of(World::with_apps(nodes, |apps| {
-            apps.shares(Quotas::default())
+            apps.quotas(Quotas::default())
         }))
     }
 
@@ -91,7 +91,7 @@ fn right_guess_of_a_blocked_source_gets_503_on_every_shard() {
     for method in ["REGISTER", "INVITE"] {
         let shard = |number: u8| {
             let apps = cluster_config(0, Scope::Node, &[], &Replication::default()).apps;
-            let mut config = shard_config(apps.shares(Quotas::default()));
+            let mut config = shard_config(apps.quotas(Quotas::default()));
             (config.shard, config.shards, config.seed) = (number.into(), 8, [number; 32]);
             config
         };

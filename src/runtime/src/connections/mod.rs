@@ -172,7 +172,7 @@ impl ConnectionContext {
         let connection = Connection {
             transport: listener.transport,
             // The connection belongs to this incarnation of the node.
-            life: self.me.incarnation,
+            incarnation: self.me.incarnation,
             // The last argument marks the number as that of an accepted connection.
             number: Connection::number(
                 count_of_shard,

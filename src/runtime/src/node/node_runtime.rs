@@ -500,7 +500,12 @@ impl ShardLauncher<'_> {
             dns: DnsRunner::new(self.runtime.counters.clone()),
             dialer: self.dialer.clone(),
             peer_reports: self.peer_reports.clone(),
-            memory: MemoryMonitor::new(config.apps.granted().and_then(|quotas| quotas.memory_mb)),
+            memory: MemoryMonitor::new(
+                config
+                    .apps
+                    .configured_quotas()
+                    .and_then(|quotas| quotas.memory_mb),
+            ),
         }
     }
 

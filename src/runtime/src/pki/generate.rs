@@ -252,7 +252,7 @@ impl ClusterSecrets {
     pub(crate) fn to_toml(&self) -> String {
         let mut text = format!(
             "# Secrets of the callring cluster \"{name}\": the same file at every node, readable \
-             by\n# nobody else. Whoever has it can forge the tokens by which calls are found.\n\
+             by\n# nobody else. With it, anyone can forge the tokens by which calls are found.\n\
              cluster = \"{name}\"\n\
              id = \"{id}\"\n\
              position_secret = \"{position}\"\n\

@@ -129,8 +129,9 @@ impl<M: ShardMachine> ShardLoop<M> {
                 }
                 LocalInput::ReloadApps(apps, done) => {
                     // `granted` returns the configured quotas.
-                    self.memory =
-                        MemoryMonitor::new(apps.granted().and_then(|quotas| quotas.memory_mb));
+                    self.memory = MemoryMonitor::new(
+                        apps.configured_quotas().and_then(|quotas| quotas.memory_mb),
+                    );
                     if let Some(shard) = self.machine.shard() {
                         shard.set_apps(*apps, now);
                     }

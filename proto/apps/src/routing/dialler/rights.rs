@@ -145,7 +145,7 @@ impl<'a> Target<'a> {
         let context = call.context();
         let peer = match self.chosen_by {
             ChosenBy::OtherCall => {
-                dial.way = Some(Box::new(internal_dialog::flow(context.owner.node)));
+                dial.flow = Some(Box::new(internal_dialog::flow(context.owner.node)));
                 None
             }
             _ => router.peer_of(self.uri),
@@ -186,7 +186,7 @@ impl<'a> Target<'a> {
         // A peer that is down is not dialled, unless the INVITE has a flow of its own (`way`). The
         // parameter `peer` selects the outbound proxy, if several peers share the host.
         let hop = format!("{};peer={peer}", next_hop_uri(&dial.target, &dial.routes));
-        if dial.way.is_none() && call.is_target_down(&hop) {
+        if dial.flow.is_none() && call.is_target_down(&hop) {
             let is_stalled_pbx = peer_table(call).is_target_stalled(&hop) && router.is_pbx(&hop);
             if !is_stalled_pbx {
                 call.explain_failure(503, Reason::PeerDown.by(EndedBy::Callring));

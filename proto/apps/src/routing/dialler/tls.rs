@@ -23,7 +23,7 @@ pub(super) fn is_required<S>(call: &Call<'_, S>) -> bool {
 /// Makes `dial`, which goes to `peer`, use TLS if its URI leaves the transport to DNS. Returns
 /// whether its first hop then uses TLS.
 pub(super) fn secure<S>(call: &Call<'_, S>, peer: Option<&str>, dial: &mut Dial) -> bool {
-    if let Some(flow) = &dial.way {
+    if let Some(flow) = &dial.flow {
         return flow.transport().is_secure();
     }
 

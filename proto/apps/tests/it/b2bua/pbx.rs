@@ -95,7 +95,7 @@ impl Site {
         let mut quotas = Quotas::default();
         quotas.unverified_per_s = 2;
         let apps = Apps::from(B2bua::new(plan.clone())).chosen_by(plan.clone());
-        let apps = apps.shares(quotas);
+        let apps = apps.quotas(quotas);
         let mut site = Self {
             world: World::with_apps(nodes, |_| apps.clone()),
             node: 0,

@@ -54,7 +54,7 @@ fn flawed_2xx_establishes_the_call() {
 #[test]
 fn oversized_sdp_in_a_2xx_ends_both_legs() {
     for reinvite in [false, true] {
-        let apps = Apps::from(B2bua::new(route)).shares(Quotas::default());
+        let apps = Apps::from(B2bua::new(route)).quotas(Quotas::default());
         let mut shard = B2buaFixture::running(apps);
         let expected = if reinvite {
             shard = shard.established();
