@@ -304,7 +304,7 @@ impl View {
 
     /// Adds the names of nodes that have been dropped from the members.
     #[must_use]
-    pub fn with_names(self, names: Arc<BTreeMap<NodeId, Arc<str>>>) -> Self {
+    pub(crate) fn with_names(self, names: Arc<BTreeMap<NodeId, Arc<str>>>) -> Self {
         Self { names, ..self }
     }
 
@@ -419,7 +419,7 @@ impl View {
 
     /// Returns the first live member whose node ID ends in these 16 bits.
     #[must_use]
-    pub fn by_hint(&self, hint: u16) -> Option<MemberId> {
+    pub(crate) fn by_hint(&self, hint: u16) -> Option<MemberId> {
         self.live()
             .map(|member| member.id)
             .find(|id| id.node.0 & 0xffff == u64::from(hint))
@@ -435,7 +435,7 @@ impl View {
 
     /// Returns whether the members on the ring span more than one site.
     #[must_use]
-    pub const fn has_sites(&self) -> bool {
+    pub(crate) const fn has_sites(&self) -> bool {
         self.has_sites
     }
 

@@ -62,8 +62,7 @@ fn frames_match_golden_files() {
     }
 }
 
-/// Release 0.1.2 stamps version 2 on its keep-alives, and on frames for a member whose link it has
-/// not recorded.
+/// Release 0.1.2 stamps version 2 on frames for a member whose link it has not recorded.
 #[test]
 fn header_versions_two_and_three_are_read() {
     const VERSION_OFFSET: usize = 2;

@@ -3,7 +3,6 @@
 use crate::context::{ClusterContext, ClusterTimer, MemberShard};
 use crate::dispatch::Cluster;
 use crate::view::MemberState;
-use crate::wire::{Address, Frame, Members, Ping};
 use callring_base::ids::{CallId, MemberId, NodeId};
 use callring_base::limits::T1;
 use callring_base::minority::MinorityPolicy;
@@ -193,25 +192,6 @@ impl<HeldOutput> Connectivity<'_, HeldOutput> {
     #[must_use]
     pub fn is_alone(&self, key: CallId) -> bool {
         self.cx.policy.copies > 1 && self.cx.propose_replicas(key, &Members::new()).is_empty()
-    }
-
-    /// Returns frames that show other members that this shard runs, for a caller that stops it
-    /// during a write. They change no state, and may overtake other frames.
-    pub fn keep_alives(self) -> impl Iterator<Item = (MemberId, Address, Frame)> {
-        // A keep-alive is a ping of another session, which its receiver counts as a sign of life
-        // and otherwise ignores. An isolated member sends none.
-        let is_isolated = self.cx.detector.is_isolated();
-        self.cx
-            .streams
-            .linked()
-            .filter(move |_| !is_isolated)
-            .map(|(to, session)| {
-                let ping = Frame::Ping(Ping {
-                    session: !session,
-                    stamp: 0,
-                });
-                (to.member, self.cx.effects.address(to), ping)
-            })
     }
 }
 

@@ -369,7 +369,7 @@ impl<HeldOutput> OwnedMut<'_, HeldOutput> {
     }
 
     /// Notes that the call's current version follows a message from an endpoint or an operator.
-    pub fn note_served(&mut self) {
+    pub(crate) fn note_served(&mut self) {
         self.note_step(StepCause::Input);
     }
 

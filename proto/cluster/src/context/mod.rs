@@ -54,7 +54,7 @@
 //! | | Unlike in `holds_majority`, any shard of a member counts. `Connectivity` has this one. |
 //! | `Initiative::lacks_strict_majority` | At most half responded at the last count. |
 //! | | Unlike the previous one, it is true for one of two, unless the other's port is closed. |
-//! | `Connectivity::may_be_split` | This is the exported name of `Initiative::lacks_strict_majority`. |
+//! | `Connectivity::may_be_split` | This is the exported name of the previous one. |
 //! | `may_act` | This member holds the majority, and may act without a message from an endpoint. |
 //! | | For a call, one of two also needs contact while `Initiative::lacks_strict_majority` holds. |
 //! | | For a call, it is also false for 2 s after a heal in which others may have adopted calls. |

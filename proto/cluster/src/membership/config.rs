@@ -83,7 +83,7 @@ impl MembershipConfig {
 
     /// Returns the effective time from suspicion to Down.
     #[must_use]
-    pub fn suspicion_applied(&self) -> Duration {
+    pub(crate) fn suspicion_applied(&self) -> Duration {
         self.suspicion
             .max(self.probe_period * SUSPICION_PERIODS_MIN)
     }

@@ -12,7 +12,7 @@ use callring_base::time::Duration;
 pub(super) const KIND_SWIM: u8 = 1;
 /// The first byte of a datagram that holds the identity of a leaving member.
 pub(super) const KIND_LEAVING: u8 = 2;
-/// The first byte of a datagram that lists the nodes that are Down. Wire version 3 ignores it.
+/// The first byte of a datagram that lists the nodes that are Down.
 pub(super) const KIND_ABSENTEES: u8 = 3;
 
 /// Collects foca's outputs. Its notifications are ignored; see `Membership::sync_from_foca`.

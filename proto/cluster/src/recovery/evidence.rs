@@ -198,7 +198,7 @@ impl Evidence {
         self.reports.insert(me, received);
     }
 
-    /// Adds a member that sends no report, because it has no store or runs an older release. It is
+    /// Adds a member that sends no report, because it has no store or does not respond. It is
     /// assumed to serve unless it is known to have just started.
     pub fn add_silent(&mut self, member: &MemberInfo, last: &LastMembership, wall: Duration) {
         let is_running = matches!(

@@ -13,8 +13,8 @@
 //! | `Reservations` | Reservations, from the owner to an arbiter. |
 //! | `Verdicts`, `Abstention` | The arbiter's decision, or its abstention. |
 //! | `Outcomes` | The outcome of the INVITE transaction, for the arbiters. |
-//! | `TransactionQuery`, `TransactionReply` | The query for the owner of a transaction, and its reply. |
-//! | `SilenceQuery`, `SilenceReply` | The query whether a member has stopped responding, and its reply. |
+//! | `TransactionQuery`, `TransactionReply` | Which member owns a transaction. |
+//! | `SilenceQuery`, `SilenceReply` | Whether a member has stopped responding. |
 //! | `Submit` | A request for the member that was chosen to serve it. |
 //!
 //! The table in `context/mod.rs` defines the predicates about members and the majority.

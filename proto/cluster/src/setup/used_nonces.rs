@@ -3,7 +3,7 @@
 //! Before a member answers an INVITE, it reserves it with other members, which detect merged
 //! requests (RFC 3261 8.2.2.2) by two hashes, `attempt` and `target`. For an authenticated request,
 //! the target is [`AUTHENTICATED`] and the attempt is the hash of the nonce. All requests with one
-//! nonce therefore compete like merged requests, even at members of an earlier release.
+//! nonce therefore compete like merged requests.
 
 use std::collections::VecDeque;
 

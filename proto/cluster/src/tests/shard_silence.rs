@@ -11,7 +11,7 @@ use crate::context::MemberShard;
 use crate::policy::Replication;
 use crate::test_fixtures::{alive, member_id};
 use crate::view::{MemberInfo, Metadata, View};
-use crate::wire::{Address, Batch, Frame, Record};
+use crate::wire::{Address, Batch, Frame, Ping, Record};
 use callring_base::ids::{Ballot, CallId, MemberId, NodeId};
 use callring_base::rng;
 use callring_base::time::{Duration, Instant};
@@ -84,17 +84,20 @@ fn member_is_unreachable_if_the_calls_shard_is_silent() {
 #[test]
 fn keep_alives_prevent_silence_and_echo_nothing() {
     let (mut cluster, member, key) = linked();
-    let sent: Vec<_> = cluster.connectivity().keep_alives().collect();
-    assert_eq!(sent.len(), 2, "one for each shard");
+    // A keep-alive is a ping of another session than the link's.
+    let keep_alive = Frame::Ping(Ping {
+        session: 2,
+        stamp: 0,
+    });
     let at = |ms| Instant::START + Duration::from_millis(ms);
     while cluster.poll_effect(at(0)).is_some() {}
     for ms in (10..=2_200).step_by(10) {
-        for (_, address, frame) in sent.iter().filter(|_| ms <= 2_000) {
+        for from_shard in (0..2).filter(|_| ms <= 2_000) {
             let address = Address {
-                from_shard: address.to_shard,
+                from_shard,
                 to_shard: 0,
             };
-            cluster.on_frame(member, 1, address, frame.clone(), at(ms));
+            cluster.on_frame(member, 1, address, keep_alive.clone(), at(ms));
             assert_eq!(
                 cluster.connectivity().reachable(member.node, Some(key)),
                 Some(member)

@@ -17,8 +17,8 @@ use super::frame::Frame;
 use callring_base::limits::FRAME_BYTES_MAX;
 
 const MAGIC: u16 = 0xCA11;
-/// The lowest version that a header may have. Release 0.1.2 stamps 2 on its keep-alives, and on
-/// frames for a member whose link it has not recorded. Their bodies are the same as in [`VERSION`].
+/// The lowest version that a header may have. Release 0.1.2 stamps 2 on frames for a member whose
+/// link it has not recorded. Their bodies are the same as in [`VERSION`].
 const HEADER_VERSION_MIN: u8 = 2;
 /// The offset of the body length in the header.
 const LENGTH_OFFSET: usize = 8;

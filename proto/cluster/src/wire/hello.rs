@@ -20,7 +20,7 @@ const HELLO_FORMAT: u8 = 1;
 /// The length of the head in bytes: magic, format and body length.
 pub const HELLO_HEAD_BYTES: usize = 6;
 /// The largest body accepted, in bytes.
-pub const HELLO_BYTES_MAX: usize = 1_024;
+const HELLO_BYTES_MAX: usize = 1_024;
 
 const MAGIC: [u8; 3] = [0xCA, 0x11, 0x0E];
 /// The offset of the body length in the head, after the magic number and the format.

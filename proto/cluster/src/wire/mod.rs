@@ -22,7 +22,7 @@ pub use frame::{
     HandoverRequest, Isolated, Keys, Locate, LocateResult, Located, Missed, Ping, Pong, Promise,
     PromiseRecord, RejectedRecord, RejectionReason, Release, ReplicaMark, ReplicationAck, TakeOver,
 };
-pub use hello::{Greeting, HELLO_BYTES_MAX, HELLO_HEAD_BYTES, Hello, HelloRefusal};
+pub use hello::{Greeting, HELLO_HEAD_BYTES, Hello, HelloRefusal};
 pub use logins::{LoginEndpoint, LoginEvent, LoginFailure, LoginReport};
 pub use named_record::{MergeAck, MergeRequest};
 pub(crate) use record::PLACEHOLDER_OWNER;
