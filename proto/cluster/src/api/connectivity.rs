@@ -3,6 +3,7 @@
 use crate::context::{ClusterContext, ClusterTimer, MemberShard};
 use crate::dispatch::Cluster;
 use crate::view::MemberState;
+use crate::wire::Members;
 use callring_base::ids::{CallId, MemberId, NodeId};
 use callring_base::limits::T1;
 use callring_base::minority::MinorityPolicy;
