@@ -165,6 +165,14 @@ pub mod cluster {
     };
 }
 
+/// The paths over which endpoints reach the cluster: a connection, or a pair of UDP addresses.
+pub mod flow {
+    #[doc(inline)]
+    pub use callring_proto::base::flow::{
+        Connection, Flow, FlowId, OutboundListener, ShardPosition, TlsIdentity,
+    };
+}
+
 /// The cluster's PKI: certificates and secrets that `callring pki` creates and `callring node`
 /// reads.
 ///

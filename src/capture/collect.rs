@@ -10,11 +10,10 @@ use std::collections::{BTreeMap, HashSet};
 
 use callring_proto::base::sort::DynSort as _;
 
-use super::Capture;
 use super::event::{CaptureEvent, CaptureEventKind};
 use super::mask::Mask;
 use super::session::{Batch, Poll};
-use super::{mask_config, mask_json, sip};
+use super::{Capture, mask_config, mask_json, sip};
 
 /// The collector's state for one member.
 #[derive(Debug, Default)]

@@ -4,11 +4,10 @@
 //! A packet is `HEP3` and its length, followed by chunks. Each chunk has a vendor (0 for the
 //! generic chunks), a type, a length and a value. Both kinds of length include their header.
 
-use std::fmt;
-use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use callring_runtime::service_errors::{Service, ServiceErrors, ServiceKind};
 use callring_runtime::util::octets;

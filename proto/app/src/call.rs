@@ -292,7 +292,7 @@ impl<'a, S> Call<'a, S> {
         let pending = u32::try_from(pending).unwrap_or(u32::MAX);
 
         let peers = self.peer_table();
-        let mut result = peers.room(peer, pending, self.context.now);
+        let mut result = peers.check_limits(peer, pending, self.context.now);
         // Redials of lost calls have priority over new calls.
         if result.is_ok() && peers.has_waiting_redials(peer) {
             result = Err(PeerLimitExceeded::Rate);

@@ -2,7 +2,7 @@
 //! `max_calls` and `max_cps`.
 //!
 //! Each shard has its own table, and the limits apply to the whole cluster. The shards therefore
-//! exchange reports: [`PeerTable::tell`] produces this shard's, and [`PeerTable::on_news`] takes
+//! exchange reports: [`PeerTable::take_due_report`] produces this shard's, and [`PeerTable::on_reports`] takes
 //! the merged reports of the others.
 //!
 //! Counts cannot drift, because no shard keeps a running total for the others. The local count
@@ -356,7 +356,12 @@ impl PeerTable {
     ///
     /// # Errors
     /// The limit that the call would exceed.
-    pub fn room(&self, peer: &str, pending: u32, now: Instant) -> Result<(), PeerLimitExceeded> {
+    pub fn check_limits(
+        &self,
+        peer: &str,
+        pending: u32,
+        now: Instant,
+    ) -> Result<(), PeerLimitExceeded> {
         self.entry(peer)
             .map_or(Ok(()), |entry| entry.check_limits(pending, now))
     }
@@ -646,7 +651,7 @@ impl PeerTable {
     }
 
     /// Replaces the counts and address health reported by other shards and members.
-    pub fn on_news(&mut self, reports: &PeerReportMap) {
+    pub fn on_reports(&mut self, reports: &PeerReportMap) {
         self.servers.on_reports(reports);
         self.overloaded
             .on_report(reports.addresses(AddressSet::Overloaded));
@@ -700,14 +705,14 @@ impl PeerTable {
         self.next_report = Some(self.next_report.map_or(at, |next| next.min(at)));
     }
 
-    /// Returns when [`PeerTable::tell`] should next be called.
+    /// Returns when [`PeerTable::take_due_report`] should next be called.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Instant> {
         self.next_report
     }
 
     /// Returns the report for other shards and members, if one is due and differs from the last.
-    pub fn tell(&mut self, now: Instant) -> Option<PeerReportMap> {
+    pub fn take_due_report(&mut self, now: Instant) -> Option<PeerReportMap> {
         if self.next_report.is_none_or(|at| at > now) {
             return None;
         }

@@ -2,19 +2,26 @@
 //! up by name when this node takes a call over from another. A call keeps its application when its
 //! owner changes.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use callring_base::cdr::CdrSink;
 use callring_base::minority::MinorityPolicy;
-use callring_base::{cdr::CdrSink, peer::PeerRules, quota::Quotas, task::Periodic};
+use callring_base::peer::PeerRules;
+use callring_base::quota::Quotas;
+use callring_base::task::Periodic;
+use callring_sip::Message;
+use callring_sip::digest::Login;
+use callring_sip::htdigest::Users;
 use callring_sip::registrar::RegistrationLimits;
-use callring_sip::{Message, digest::Login, htdigest::Users};
 
+use crate::application::App;
+use crate::call::Command;
+use crate::erased::AnyApp;
 use crate::pbx_rules::PbxRules;
-use crate::{application::App, call::Command, erased::AnyApp, source::Source};
+use crate::source::Source;
 
 use callring_sip::method::Method;
 
@@ -356,7 +363,7 @@ impl Apps {
         self.flow_wait
     }
 
-    /// As [`Choose::placing`].
+    /// As [`Choose::placement_hint`].
     #[doc(hidden)]
     pub fn placement_hint(&self, request: &Message, source: Source<'_>) -> PlacementHint<'_> {
         match &self.router {

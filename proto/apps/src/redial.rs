@@ -194,7 +194,7 @@ impl Redial {
         let peer_at_limit = |target: &str| {
             // `room` checks whether one more call fits the peer's limits. The 0 is the number of
             // further calls that are pending but not counted yet.
-            peer_of(target).filter(|peer| peers.room(peer, 0, call.context().now).is_err())
+            peer_of(target).filter(|peer| peers.check_limits(peer, 0, call.context().now).is_err())
         };
         let index = match Availability::of(&self.targets, is_down, peer_at_limit) {
             Availability::Target(index) => index,

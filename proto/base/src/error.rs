@@ -88,7 +88,7 @@ pub enum SignalError {
 impl SignalError {
     /// Parses an error received from another member. Errors travel between members as text.
     #[must_use]
-    pub fn said(text: String) -> Self {
+    pub fn from_text(text: String) -> Self {
         let known = [
             Self::NoCall,
             Self::Ended,

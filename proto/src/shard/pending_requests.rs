@@ -93,7 +93,7 @@ impl PendingRequests {
         }
 
         let accepted = match answer.refusal {
-            Some(text) => Err(SignalError::said(text)),
+            Some(text) => Err(SignalError::from_text(text)),
             None => Ok(()),
         };
         self.respond(cx, answer.request_id, ControlResponse::Signal(accepted));

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use callring_apps::conference::{
     Exit, JoinError, RecordingChange, RecordingPhase, Room, RoomChange, RoomKey, RoomReport, Rooms,
-    Seat, host_rank,
+    Seat, StepVersion, host_rank,
 };
 use callring_apps::media_commands::StreamPhase;
 use callring_proto::app::TaskRun;
@@ -33,7 +33,7 @@ pub(super) struct RoomHosts {
     has_reported: bool,
     /// For each call that has paused or resumed a recording, the last step that has sent that, and
     /// the phase that it has requested.
-    requested_phases: BTreeMap<CallId, ((u32, u32), RecordingPhase)>,
+    requested_phases: BTreeMap<CallId, (StepVersion, RecordingPhase)>,
     /// The rooms whose recording may have been changed at two hosts or by two owners of a call.
     diverged: BTreeSet<String>,
 }

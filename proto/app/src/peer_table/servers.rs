@@ -194,7 +194,7 @@ impl PeerTable {
 
     /// Returns the number of calls that the cluster has sent over a round-robin route.
     #[must_use]
-    pub fn turn(&self, route: usize) -> u32 {
+    pub fn round_robin_count(&self, route: usize) -> u32 {
         self.servers.counters.total(Counter::RoundRobinCalls(route))
     }
 

@@ -20,7 +20,7 @@ fn newly_overloaded_server_is_reported_at_once() {
     let (mut table, now) = (PeerTable::new(Vec::new()), Instant::START);
     for port in [5060, 5080] {
         table.set_overloaded(SocketAddr::from(([192, 0, 2, 1], port)), SECOND, now);
-        assert!(table.tell(now).is_some());
+        assert!(table.take_due_report(now).is_some());
     }
 }
 
@@ -43,13 +43,13 @@ fn rate_share_is_max_min_fair() {
 /// Delivers each shard's latest report to all other shards.
 fn exchange(shards: &mut [PeerTable], reports: &mut [PeerReportMap], now: Instant) {
     for (table, latest) in shards.iter_mut().zip(reports.iter_mut()) {
-        if let Some(report) = table.tell(now) {
+        if let Some(report) = table.take_due_report(now) {
             *latest = report;
         }
     }
     for (at, table) in shards.iter_mut().enumerate() {
         let others = reports.iter().enumerate().filter(|(other, _)| *other != at);
-        table.on_news(&merge_reports(others.map(|(_, report)| report)));
+        table.on_reports(&merge_reports(others.map(|(_, report)| report)));
     }
 }
 
@@ -77,7 +77,7 @@ fn max_cps_is_shared_between_shards() {
                 if rate == 0 || ms % (1_000 / rate) != 0 {
                     continue;
                 }
-                let allowed = table.room("trunk", 0, now).is_ok();
+                let allowed = table.check_limits("trunk", 0, now).is_ok();
                 table.wanted("trunk", allowed, now);
                 admitted += u32::from(allowed && ms >= 2_000);
             }
@@ -96,21 +96,21 @@ fn remote_calls_count_until_next_report() {
     shards[0].begin("trunk", START);
     shards[0].begin("trunk", START);
     exchange(&mut shards, &mut reports, START);
-    assert_eq!(shards[1].room("trunk", 0, START), Ok(()));
+    assert_eq!(shards[1].check_limits("trunk", 0, START), Ok(()));
     // Both legs count if a call is routed back to its own trunk.
-    assert_eq!(shards[1].room("trunk", 1, START), full);
-    assert_eq!(shards[1].room("another", 1, START), Ok(()));
+    assert_eq!(shards[1].check_limits("trunk", 1, START), full);
+    assert_eq!(shards[1].check_limits("another", 1, START), Ok(()));
     shards[1].begin("trunk", START);
-    assert_eq!(shards[1].room("trunk", 0, START), full);
+    assert_eq!(shards[1].check_limits("trunk", 0, START), full);
     shards[0].end("trunk", START);
     let later = START + REPORT_INTERVAL;
     exchange(&mut shards, &mut reports, later);
-    assert_eq!(shards[1].room("trunk", 0, later), Ok(()));
+    assert_eq!(shards[1].check_limits("trunk", 0, later), Ok(()));
     // The calls of a member that has gone stop counting.
     shards[1].begin("trunk", later);
-    assert_eq!(shards[1].room("trunk", 0, later), full);
-    shards[1].on_news(&PeerReportMap::default());
-    assert_eq!(shards[1].room("trunk", 0, later), Ok(()));
+    assert_eq!(shards[1].check_limits("trunk", 0, later), full);
+    shards[1].on_reports(&PeerReportMap::default());
+    assert_eq!(shards[1].check_limits("trunk", 0, later), Ok(()));
 }
 
 #[test]
@@ -119,21 +119,21 @@ fn changes_are_reported_at_limited_rate() {
     assert_eq!(table.next_deadline(), None);
     table.wanted("trunk", true, START);
     table.begin("trunk", START);
-    let report = table.tell(START).unwrap();
+    let report = table.take_due_report(START).unwrap();
     assert_eq!(report.peers["trunk"].calls, 1);
     assert_eq!(report.peers["trunk"].rates, [1]);
     table.end("trunk", START);
-    assert_eq!(table.tell(START), None, "too soon");
+    assert_eq!(table.take_due_report(START), None, "too soon");
     let next = table.next_deadline().unwrap();
     assert_eq!(next, START + REPORT_INTERVAL);
-    assert_eq!(table.tell(next).unwrap().peers["trunk"].calls, 0);
+    assert_eq!(table.take_due_report(next).unwrap().peers["trunk"].calls, 0);
     // The rate decays to zero, and then the reports stop.
     let mut last = table.last_report.clone();
     let mut polls = 0;
     while let Some(at) = table.next_deadline() {
         polls += 1;
         assert!(polls < 10, "the reports never stop");
-        last = table.tell(at).unwrap_or(last);
+        last = table.take_due_report(at).unwrap_or(last);
     }
     assert_eq!(last.peers["trunk"].rates, [0; 0]);
 }
@@ -155,7 +155,7 @@ fn pinging_shard_decides_address_health() {
     };
     let mut table = new_table(None, None);
     let mut receive = |parts: &[PeerReportMap]| {
-        table.on_news(&merge_reports(parts));
+        table.on_reports(&merge_reports(parts));
         [one, two].map(|address| table.is_down(address))
     };
     assert_eq!(
@@ -166,7 +166,7 @@ fn pinging_shard_decides_address_health() {
     let both = [report(Some(&[one, two])), report(Some(&[two]))];
     assert_eq!(receive(&both), [false, true]);
     table.set_asks(0, true, START);
-    table.on_news(&merge_reports(&[report(Some(&[one]))]));
+    table.on_reports(&merge_reports(&[report(Some(&[one]))]));
     assert!(table.is_down(two) && !table.is_down(one), "own pings");
     table.set_down(0, two, false, START);
     assert!(!table.is_down(two));

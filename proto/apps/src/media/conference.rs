@@ -19,6 +19,29 @@ pub use self::rooms::{JoinError, RoomKey, Rooms};
 use super::commands::{StreamPhase, StreamSpec};
 use crate::common::is_default;
 
+/// Orders the requests that a call sends to the host of a stream or a seat. The host ignores a
+/// request with a lower version.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(from = "(u32, u32)", into = "(u32, u32)")]
+pub struct StepVersion {
+    /// The epoch of the call's owner, which increases with each change of owner.
+    pub epoch: u32,
+    /// The number of the call's media step.
+    pub step: u32,
+}
+
+impl From<(u32, u32)> for StepVersion {
+    fn from((epoch, step): (u32, u32)) -> Self {
+        Self { epoch, step }
+    }
+}
+
+impl From<StepVersion> for (u32, u32) {
+    fn from(version: StepVersion) -> Self {
+        (version.epoch, version.step)
+    }
+}
+
 /// The task that announces an [`Exit`] to the room's host, and returns the room's IDs as a
 /// `Vec<u64>` if it has ended with that exit. Both are in postcard.
 pub const LEAVE_ROOM: &str = "media-leave";

@@ -72,7 +72,10 @@ fn balanced_targets<S>(call: &mut Call<'_, S>, plan: &mut Plan) -> Vec<String> {
 
     let first = if plan.balance == Balance::RoundRobin {
         call.push_command(Command::TakeTurn(plan.round_robin_counter));
-        round_robin(&available, peers.turn(plan.round_robin_counter).into())
+        round_robin(
+            &available,
+            peers.round_robin_count(plan.round_robin_counter).into(),
+        )
     } else {
         // Ties are broken at random, or all shards would choose the same target.
         let least_loaded = available.iter().min_by_key(|(target, weight)| {

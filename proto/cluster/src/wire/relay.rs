@@ -59,7 +59,6 @@ impl RelayPayload {
 
     /// Returns the body if this signal originates its call.
     #[must_use]
-    #[doc(hidden)]
     pub fn order(&self) -> Option<&Bytes> {
         match self {
             Self::Signal { body, .. } if body.starts_with(Self::ORIGINATE) => Some(body),

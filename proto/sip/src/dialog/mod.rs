@@ -288,6 +288,7 @@ impl Dialog {
 
     /// Checks that the request's CSeq has increased. Gaps are allowed (RFC 3261 12.2.2).
     #[must_use]
+    #[doc(hidden)]
     pub fn order(&self, request: &Message) -> CSeqOrder {
         match self.remote_seq {
             Some(seen) if request.cseq_number() <= seen => CSeqOrder::Stale,

@@ -437,7 +437,7 @@ impl Shard {
             }
             Input::PortClosed(member) => self.cx.cluster.on_connection_refused(member, now),
             Input::Peers(reports) => {
-                self.cx.peers.on_news(&reports);
+                self.cx.peers.on_reports(&reports);
                 self.on_peers_changed(now);
             }
             Input::Users(users) => self.cx.set_users(users),
@@ -603,7 +603,7 @@ impl Shard {
 
     fn poll_peer_reports(&mut self, now: Instant) -> Option<Output> {
         // `tell` returns this shard's report on the peers, if one is due and has changed.
-        let reports = self.cx.peers.tell(now)?;
+        let reports = self.cx.peers.take_due_report(now)?;
         self.on_peers_changed(now); // This shard's own pings may have failed.
         Some(Output::Peers(reports))
     }

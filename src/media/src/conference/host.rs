@@ -13,6 +13,7 @@ use std::sync::Mutex;
 
 use callring_apps::conference::{
     Exit, ID_RANDOM_BITS, JoinError, Participant, RecordingChange, Room, RoomKey, Rooms, Seat,
+    StepVersion,
 };
 use callring_apps::media_commands::Release;
 use callring_proto::base::ids::CallId;
@@ -35,9 +36,7 @@ pub(crate) struct Join {
     pub(crate) new: NewStream,
     pub(crate) engine: SocketAddr,
     pub(crate) participant: Participant,
-    /// The epoch of the call's owner, which increases with each change of owner, and the number of
-    /// the call's media operation. A request with a lower pair is outdated.
-    pub(crate) version: (u32, u32),
+    pub(crate) version: StepVersion,
 }
 
 /// The name of an application, and the name of one of its rooms.

@@ -13,7 +13,7 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use callring_apps::conference::{Ringing, RoomBot};
+use callring_apps::conference::{Ringing, RoomBot, StepVersion};
 use callring_apps::media_commands::Release;
 use callring_runtime::util::locked;
 use callring_stream::{Mixer, Route};
@@ -259,7 +259,7 @@ impl SeatIo {
         let mut state = locked(&stream.state);
         state.route = Some(route(mixer_address));
         // A stream's task waits for its first update, and no call sends one to this stream.
-        state.version = Some((0, 0));
+        state.version = Some(StepVersion::default());
         let hosted = HostedBot {
             token: new.token,
             socket,

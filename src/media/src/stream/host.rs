@@ -13,7 +13,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, Weak};
 
-use callring_apps::conference::Participant;
+use callring_apps::conference::{Participant, StepVersion};
 use callring_apps::media_commands::{
     LineId, Release, StreamPhase, StreamReport, StreamSpec, StreamStatus, Tracks,
 };
@@ -61,9 +61,7 @@ pub(crate) struct NewStream {
 /// A change that one media step makes to a stream.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct StreamUpdate {
-    /// The owner's epoch, which increases with each change of owner, and the number of the call's
-    /// step. An update with a lower pair is ignored.
-    pub(crate) version: (u32, u32),
+    pub(crate) version: StepVersion,
     pub(crate) route: Route,
     pub(crate) digits: String,
     /// The participant's settings, for a stream to a conference room.
@@ -167,7 +165,7 @@ pub(crate) struct SharedState {
     /// The bot that this host has connected for a participant of a room.
     pub(crate) bot: Option<SeatBot>,
     /// The version of the last update.
-    pub(crate) version: Option<(u32, u32)>,
+    pub(crate) version: Option<StepVersion>,
     /// Whether the last update has connected the stream to an engine.
     is_attached: bool,
 }
@@ -282,10 +280,9 @@ impl HostedStream {
         if !is_outdated {
             // A new owner repeats an unfinished step under the same number, and its digits must not
             // be sent twice.
-            let (_, step) = update.version;
             let is_repeated = state
                 .version
-                .is_some_and(|(_, last_step)| last_step == step);
+                .is_some_and(|last| last.step == update.version.step);
             if !is_repeated {
                 state.digits += &update.digits;
             }

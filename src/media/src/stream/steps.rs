@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use callring_apps::conference::StepVersion;
 use callring_apps::media_commands::{
     Attachment, LineId, MediaRequest, Release, StepOptions, StreamPhase, StreamRequest, StreamRole,
 };
@@ -58,10 +59,11 @@ pub(crate) struct StreamSteps<'a> {
 }
 
 impl StreamSteps<'_> {
-    /// Returns the owner's epoch, which increases with each change of owner, and the step's number.
-    /// That is the pair by which a host orders requests.
-    const fn version(&self) -> (u32, u32) {
-        (self.run.epoch, self.request.number)
+    const fn version(&self) -> StepVersion {
+        StepVersion {
+            epoch: self.run.epoch,
+            step: self.request.number,
+        }
     }
 
     /// Finds a host for the stream with this ID. It opens a stream or joins a room, unless a host

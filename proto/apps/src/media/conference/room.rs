@@ -17,7 +17,7 @@ use callring_base::ids::CallId;
 
 use super::{
     PARTICIPANTS_MAX, Participant, ROOM_FULL, RecordingChange, RecordingPhase, Ringing,
-    RoomAudience, RoomChange, RoomChannel, RoomRecording, RoomReport, RoomState,
+    RoomAudience, RoomChange, RoomChannel, RoomRecording, RoomReport, RoomState, StepVersion,
 };
 use crate::media::commands::{LineId, StreamPhase};
 
@@ -45,10 +45,8 @@ pub struct Seat {
     /// The ID of its stream within the call. By default, that is the ID of the leg's connection to
     /// the media engine.
     pub line: LineId,
-    /// Orders the updates of the seat. It has the epoch of the call's owner, which rises with each
-    /// change of owner, and the number of the media request that has opened or last updated the
-    /// seat.
-    pub version: (u32, u32),
+    /// The version of the request that has opened or last updated the seat.
+    pub version: StepVersion,
     /// What its call has last sent.
     pub participant: Participant,
 }

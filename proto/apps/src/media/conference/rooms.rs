@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use callring_base::ids::CallId;
 
-use super::{Exit, Participant, ROOM_FULL, Room, RoomReport, Seat};
+use super::{Exit, Participant, ROOM_FULL, Room, RoomReport, Seat, StepVersion};
 use crate::media::commands::StreamPhase;
 
 /// For how long an empty room is kept, so that late participants and exits learn of its end.
@@ -202,7 +202,7 @@ impl Rooms {
     pub fn update(
         &mut self,
         token: u64,
-        version: (u32, u32),
+        version: StepVersion,
         participant: &Participant,
     ) -> Option<()> {
         let room = self.rooms.get_mut(self.room_by_token.get(&token)?)?;

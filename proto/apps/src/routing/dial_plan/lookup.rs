@@ -149,7 +149,7 @@ impl DialPlan {
     }
 
     /// Returns the placement constraint of the matching route.
-    /// See [`callring_app::Choose::placing`].
+    /// See [`callring_app::Choose::placement_hint`].
     pub(super) fn placement(&self, request: &Message, source: Source<'_>) -> PlacementHint<'_> {
         if !self.summary.has_placement {
             return PlacementHint::default();

@@ -174,7 +174,7 @@ impl<'a> Target<'a> {
         // 0 other calls pending. `Command::Enter` then counts the new leg as a call of that peer.
         if priority == Priority::Redial {
             peer_table(call)
-                .room(peer, 0, context.now)
+                .check_limits(peer, 0, context.now)
                 .or(Err(503_u16))?;
         }
         if priority != Priority::NewCall {

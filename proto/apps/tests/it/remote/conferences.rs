@@ -269,7 +269,7 @@ fn join(
     let mut seat = Seat {
         call: call(token),
         line: 1,
-        version: (1, 1),
+        version: (1, 1).into(),
         participant,
     };
     change(&mut seat);
@@ -330,14 +330,17 @@ fn full_room_admits_only_returning_participants_and_keeps_the_oldest_id() {
 fn step_of_a_fenced_owner_cannot_make_a_coach_audible() {
     let rooms = &mut Rooms::default();
     let coaches = |seat: &mut Seat| {
-        (seat.version, seat.participant.coaches) = ((2, 5), Some((call(9), "a".into())));
+        (seat.version, seat.participant.coaches) = ((2, 5).into(), Some((call(9), "a".into())));
     };
     join(rooms, 1, coaches).unwrap();
     assert!(join(rooms, 2, |seat| seat.call = call(1)).is_err());
-    assert_eq!(rooms.update(1, (1, 9), &Participant::default()), None);
+    assert_eq!(
+        rooms.update(1, (1, 9).into(), &Participant::default()),
+        None
+    );
     // A later step replaces the seat.
     join(rooms, 3, |seat| {
-        (seat.call, seat.version) = (call(1), (3, 6));
+        (seat.call, seat.version) = (call(1), (3, 6).into());
     })
     .unwrap();
     assert_eq!(

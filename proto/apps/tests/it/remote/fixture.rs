@@ -317,7 +317,7 @@ impl AppFixture {
         let seat = Seat {
             call: CallId::default(),
             line: 1,
-            version: (0, 0),
+            version: (0, 0).into(),
             participant,
         };
         self.rooms()

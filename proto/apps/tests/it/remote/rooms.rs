@@ -45,7 +45,7 @@ impl Host {
         let seat = Seat {
             call: call(token),
             line: 1,
-            version: (1, 1),
+            version: (1, 1).into(),
             participant,
         };
         self.seat(token, seat);
@@ -59,7 +59,9 @@ impl Host {
     fn update(&mut self, token: u64, change: impl FnOnce(&mut Participant)) {
         let mut participant = self.room().seats[&token].participant.clone();
         change(&mut participant);
-        self.rooms.update(token, (1, 1), &participant).unwrap();
+        self.rooms
+            .update(token, (1, 1).into(), &participant)
+            .unwrap();
     }
 
     /// Adds a change to those that the seat has sent before.
