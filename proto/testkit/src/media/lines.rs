@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use callring_apps::conference::{JoinError, Seat};
+use callring_apps::conference::{JoinError, Seat, StepVersion};
 use callring_apps::media_commands::{
     Attachment, LineId, MediaRequest, MediaResponse, MediaStep, SILENCE, StepOptions, StepResult,
     StreamPhase, StreamRequest, StreamRole, StreamStatus,
@@ -83,7 +83,10 @@ impl MediaEngines {
         let mut step = StepRun {
             engines: self,
             call: run.key,
-            version: (run.epoch, request.number),
+            version: StepVersion {
+                epoch: run.epoch,
+                step: request.number,
+            },
             memo,
             options,
             hosts,
@@ -117,7 +120,7 @@ struct StepRun<'a> {
     engines: &'a mut MediaEngines,
     call: CallId,
     /// The task's epoch and the request's number.
-    version: (u32, u32),
+    version: StepVersion,
     memo: Memo,
     options: StepOptions,
     hosts: &'a mut dyn StreamHosts,
@@ -189,7 +192,7 @@ impl StepRun<'_> {
             MediaStep::Play(id, ref name) => return self.play(id, name).map(StepResult::Plays),
             MediaStep::Stop(id) => self.line(id)?.audio.prompt = None,
             MediaStep::Record(_) => {
-                self.memo.file = Some(format!("file{}", self.version.1));
+                self.memo.file = Some(format!("file{}", self.version.step));
                 self.session()?.file = self.memo.file.clone();
             }
             MediaStep::SendDigit(..) => return Some(StepResult::Plays(DIGIT_MS)),

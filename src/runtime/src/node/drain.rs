@@ -46,7 +46,7 @@ pub struct DrainTimeout {
     /// How many of those calls are not yet answered.
     pub in_setup: u64,
     /// The number of unresponsive shards. Their calls are not counted.
-    pub shards_mute: usize,
+    pub unresponsive_shards: usize,
 }
 
 /// The calls that the node still owns, as counted in one poll of the shards.
@@ -69,7 +69,7 @@ impl RemainingCalls {
         DrainTimeout {
             calls: self.calls,
             in_setup: self.in_setup,
-            shards_mute: self.unresponsive_shards,
+            unresponsive_shards: self.unresponsive_shards,
         }
     }
 }
