@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 
 use callring_proto::base::sort::DynSort as _;
+use callring_runtime::config_reader::keys::Reload;
 
-use super::keys::{self, Reload};
-use super::{Config, ListedConfig, Setting};
+use super::{Config, ListedConfig, Setting, keys};
 
 /// The result of comparing the two configurations.
 #[derive(Debug)]

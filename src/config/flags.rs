@@ -33,3 +33,24 @@ pub struct Flags {
     /// `--open`
     pub open: bool,
 }
+
+impl Flags {
+    /// Returns the values of the flag that a key declares, which are none if it is absent.
+    pub(super) fn values(&self, name: &str) -> Vec<String> {
+        let value = match name {
+            "--seed" => return self.seed.clone(),
+            "--name" => self.name.clone(),
+            "--cluster-listen" => self.cluster_listen.clone(),
+            "--cluster-advertise" => self.cluster_advertise.clone(),
+            "--pki" => self.pki.clone(),
+            "--role" => self.role.clone(),
+            "--zone" => self.zone.clone(),
+            "--app" => self.app.clone(),
+            "--membership" => self.membership.clone(),
+            "--shards" => self.shards.map(|shards| shards.to_string()),
+            "--open" => self.open.then(|| "true".to_owned()),
+            _ => unreachable!("a key declares the unknown flag {name}"),
+        };
+        Vec::from_iter(value)
+    }
+}

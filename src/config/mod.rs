@@ -6,7 +6,7 @@
 //! [`Config`]. An invalid value does not stop either stage: the problem is recorded with its origin
 //! and a default takes the value's place, so that one run reports all problems.
 //!
-//! The module `keys` declares the settings, and explains how to add one.
+//! The module `keys` lists the tables and their declared settings.
 //!
 //! The files that the settings name, such as certificates, are read only when they are needed.
 

@@ -5,10 +5,10 @@
 //! reports the remaining ones as unknown.
 
 use callring_media::engine::config::RawMedia;
+use callring_runtime::config_reader::keys::GivenValues;
 use callring_runtime::config_reader::toml_reader::Document;
 use callring_runtime::config_reader::{NOT_YET, Place, Problem, Problems, Section, Sourced};
 use callring_runtime::store::config::RawStore;
-use callring_runtime::util::Dscp;
 use callring_webhooks::config::RawRemote;
 use callring_webhooks::http_client_config::RawHttp;
 
@@ -16,7 +16,7 @@ use super::admin::RawAdmin;
 use super::certificates::RawCertificate;
 use super::env::Env;
 use super::flags::Flags;
-use super::keys::{self, GivenValues};
+use super::keys;
 use super::periodic::{RawTask, read_task};
 use super::raw_peer::{RawPeer, read_peer};
 use super::raw_route::{RawRoute, read_route};
@@ -54,7 +54,7 @@ impl RawListener {
 /// All settings as written. `None` means that the default applies.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RawConfig {
-    /// The values of the settings that [`keys`] declares.
+    /// The values of the declared keys, except those of arrays of tables.
     pub(super) given: GivenValues,
     pub(super) trace: RawTrace,
     pub(super) cdr: RawCdr,
@@ -62,7 +62,6 @@ pub(crate) struct RawConfig {
     pub(crate) listeners: Vec<RawListener>,
     pub(super) store: RawStore,
     pub(super) certificates: Vec<RawCertificate>,
-    pub(crate) dscp: Option<Sourced<Dscp>>,
     pub(super) admin: RawAdmin,
     pub(super) api: RawAdmin,
     pub(super) remotes: Vec<RawRemote>,
@@ -76,6 +75,12 @@ pub(crate) struct RawConfig {
     pub(super) media: Vec<RawMedia>,
 }
 
+impl AsRef<GivenValues> for RawConfig {
+    fn as_ref(&self) -> &GivenValues {
+        &self.given
+    }
+}
+
 impl RawConfig {
     /// Parses a configuration file. Errors are returned along with whatever could be parsed, so
     /// that one run reports them all.
@@ -85,17 +90,12 @@ impl RawConfig {
 
         let mut raw = Self::default();
         let mut top = document.top(tree.get_ref());
-        if let Some(mut node) = top.table("node") {
-            raw.given.read(keys::node::KEYS, &mut node);
-            node.finish();
-        }
+        raw.given.read_table(keys::node::KEYS, top.table("node"));
         if let Some(sip) = top.table("sip") {
             raw.read_sip(&document, sip);
         }
-        if let Some(mut cluster) = top.table("cluster") {
-            raw.given.read(keys::cluster::KEYS, &mut cluster);
-            cluster.finish();
-        }
+        raw.given
+            .read_table(keys::cluster::KEYS, top.table("cluster"));
         if let Some(replication) = top.table("replication") {
             raw.read_replication(replication);
         }
@@ -141,7 +141,6 @@ impl RawConfig {
             .into_iter()
             .map(RawCertificate::read)
             .collect();
-        self.dscp = sip.parsed("dscp");
 
         for listener in sip.tables("listener") {
             self.read_listener(document, listener);
@@ -202,10 +201,17 @@ impl RawConfig {
     /// Overrides settings with the environment, and then with the flags. Returns an error for each
     /// value that cannot be parsed.
     pub(crate) fn overlay(&mut self, env: &Env, flags: &Flags) -> Vec<Problem> {
-        let problems = self.given.overlay(env, flags);
-
         let variable = |name| Some(Sourced::new(env.get(name)?.to_owned(), Place::Env(name)));
         let flag = |name, value: &str| Sourced::new(value.to_owned(), Place::Flag(name));
+
+        let mut problems = Vec::new();
+        for key in keys::all() {
+            let from_variable = key.variable.and_then(variable);
+            let from_flag = key.flag.map_or_else(Vec::new, |name| {
+                Vec::from_iter(flags.values(name).iter().map(|value| flag(name, value)))
+            });
+            problems.extend(self.given.overlay(key, from_variable, from_flag));
+        }
 
         let admin_flag = flags.admin_listen.as_deref();
         let admin_flag = admin_flag.map(|listen| flag("--admin-listen", listen));
@@ -223,8 +229,8 @@ impl RawConfig {
 
         if let Some(issuer) = &flags.issuer {
             let directory = flag("--token", callring_runtime::pki::DEFAULT_DIR);
-            keys::cluster::PKI.set_if_absent(self, directory);
-            keys::cluster::SEEDS.push(self, flag("--token", issuer));
+            keys::cluster::PKI.set_if_absent(&mut self.given, directory);
+            keys::cluster::SEEDS.push(&mut self.given, flag("--token", issuer));
         }
 
         problems

@@ -10,10 +10,12 @@ use std::net::IpAddr;
 
 use callring_proto::base::flow::host_of;
 use callring_runtime::config_reader::Setting;
+use callring_runtime::config_reader::keys::Sharing;
 use serde_json::{Value, json};
 use siphasher::sip::SipHasher24;
 
-use super::keys::{self, Sharing};
+use super::keys;
+
 /// For each value of a setting, as JSON, the names of the members that have it.
 type MembersByValue<'a> = BTreeMap<String, Vec<&'a str>>;
 

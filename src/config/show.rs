@@ -39,8 +39,9 @@ pub(super) fn list(
     let mut list = SettingList::default();
     for table in TABLES {
         list.begin_table(table.name, None);
-        for key in table.keys {
-            if let Some((value, place)) = raw.given.listed(key, config) {
+        for key in table.declared_keys().filter(|key| key.is_listed) {
+            let (value, place) = raw.given.or_default(key);
+            if let Some(value) = (table.effective)(key.name, value, config) {
                 list.add(key.name, value, place);
             }
         }

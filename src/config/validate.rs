@@ -98,7 +98,7 @@ pub(super) fn validate(
         stop_timeout: Duration::from_secs(node::STOP_TIMEOUT_S.value(check, raw)),
         certificates,
         certificate_keys,
-        dscp: raw.dscp.as_ref().map(|dscp| dscp.value),
+        dscp: keys::sip::DSCP.value(raw),
         clients: raw.listeners.iter().map(clients).collect(),
         limits: connection_limits(check, raw),
         sip,

@@ -1,16 +1,17 @@
 //! The keys of `[app]`.
 
-use serde_json::json;
+use callring_runtime::config_reader::keys::{
+    Boolean, Key, NoDefault, Number, Reload, Text, declare_keys,
+};
+use serde_json::{Value, json};
 
-use super::key::{Key, Reload, declare_keys, texts};
-use super::kinds::{Boolean, NoDefault, Number, Text};
 use crate::config::{AppKind, Config};
 
 /// The longest ringing time: one minute, well within a caller's Timer C.
 const RING_MS_MAX: u64 = 60_000;
 
 declare_keys! {
-    table "app";
+    pub(in crate::config) table "app" with reload(Reload::Rule), shared();
 
     /// The application for calls that no route assigns to another one. "answer" is a test
     /// application that rings, answers with SDP and maintains the dialog, but sends no audio.
@@ -19,43 +20,27 @@ declare_keys! {
     /// `[app.NAME]` and no route with `app`, `to` or `url`.
     const KIND: Key<Text> = Key::text("kind", None)
         .variable("CALLRING_APP")
-        .flag("--app", |flags| texts(&flags.app))
-        .effective(|config| json!(config.app.kind.name()))
-        .reload(Reload::Rule)
-        .shared()
+        .flag("--app")
         .example(r#""answer""#);
 
     /// The delay between the INVITE and the 180 of "answer", in milliseconds ({range}). Default:
     /// {default}.
-    const RING_AFTER_MS: Key<Number> = Key::number("ring_after_ms", 0..=RING_MS_MAX, || 0)
-        .listed_if(serves_answer)
-        .reload(Reload::Rule)
-        .shared();
+    const RING_AFTER_MS: Key<Number> = Key::number("ring_after_ms", 0..=RING_MS_MAX, || 0);
 
     /// The delay between the 180 and the 200 of "answer", in milliseconds ({range}). Default:
     /// {default}.
-    const RING_MS: Key<Number> = Key::number("ring_ms", 0..=RING_MS_MAX, || 0)
-        .listed_if(serves_answer)
-        .reload(Reload::Rule)
-        .shared();
+    const RING_MS: Key<Number> = Key::number("ring_ms", 0..=RING_MS_MAX, || 0);
 
     /// The time after which "answer" hangs up an answered call, in seconds ({range}). Default:
     /// never.
     const HANGUP_AFTER_S: Key<Number<NoDefault>> =
-        Key::optional_number("hangup_after_s", 1..=86_400)
-            .listed_if(serves_answer)
-            .reload(Reload::Rule)
-            .shared()
-            .example("30");
+        Key::optional_number("hangup_after_s", 1..=86_400).example("30");
 
     /// A webhook that sets the duration of each call of "answer". When the call is answered, the
     /// node posts `call_id`, `from` and `to` as JSON, and expects a response like
     /// `{"hangup_after_s": 30}`. The request may be repeated after a failover. `callring signal`
     /// accepts the same JSON later in the call. Default: none.
     const HANGUP_URL: Key<Text> = Key::text("hangup_url", None)
-        .listed_if(serves_answer)
-        .reload(Reload::Rule)
-        .shared()
         .example(r#""http://127.0.0.1:9000/greeting""#);
 
     /// If true, the node accepts calls from any source; with "b2bua" this makes it an open relay.
@@ -65,12 +50,16 @@ declare_keys! {
     // The validation of `[app]` derives the default from the other tables.
     const OPEN: Key<Boolean> = Key::boolean("open", false)
         .variable("CALLRING_OPEN")
-        .flag("--open", |flags| texts(flags.open.then_some(true)))
-        .effective(|config| json!(config.app.routing.open))
-        .reload(Reload::Rule)
-        .shared();
+        .flag("--open");
 }
 
-fn serves_answer(config: &Config) -> bool {
-    config.app.serves(AppKind::Answer)
+/// Returns the value that `config show` lists for a key, in place of the `value` that is given or
+/// the default.
+pub(super) fn effective(key: &str, value: Value, config: &Config) -> Option<Value> {
+    match key {
+        "kind" => Some(json!(config.app.kind.name())),
+        "open" => Some(json!(config.app.routing.open)),
+        // The other keys configure "answer".
+        _ => config.app.serves(AppKind::Answer).then_some(value),
+    }
 }

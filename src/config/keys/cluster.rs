@@ -1,34 +1,27 @@
 //! The keys of `[cluster]`.
 
+use callring_runtime::config_reader::keys::{Choice, Key, Text, Texts, declare_keys};
 use callring_runtime::node::MembershipPreset;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::key::{Key, declare_keys, texts};
-use super::kinds::{Choice, Text, Texts};
 use crate::config::Config;
 
 declare_keys! {
-    table "cluster";
+    pub(in crate::config) table "cluster";
 
     /// The UDP address for traffic between nodes, as IP or IP:PORT. Set it if the first SIP
     /// listener is on a virtual IP or a public address. Default: the IP address of the first SIP
     /// listener, port 7060.
     const LISTEN: Key<Text> = Key::text("listen", None)
         .variable("CALLRING_CLUSTER_LISTEN")
-        .flag("--cluster-listen", |flags| texts(&flags.cluster_listen))
-        .listed_if(is_clustered)
-        .effective(|config| json!(config.cluster.as_ref().map(|cluster| cluster.listen)))
+        .flag("--cluster-listen")
         .example(r#""10.0.0.1:7060""#);
 
     /// The IP:PORT at which other nodes reach this one. Required behind NAT, or if `listen` is
     /// `0.0.0.0` or `[::]`. Default: the address in `listen`.
     const ADVERTISE: Key<Text> = Key::text("advertise", None)
         .variable("CALLRING_CLUSTER_ADVERTISE")
-        .flag("--cluster-advertise", |flags| {
-            texts(&flags.cluster_advertise)
-        })
-        .listed_if(is_clustered)
-        .effective(|config| json!(config.cluster.as_ref().map(|cluster| cluster.advertise)))
+        .flag("--cluster-advertise")
         .example(r#""10.0.0.1:7060""#);
 
     /// The cluster addresses of other nodes, as HOST:PORT, or as HOST for port 7060. One reachable
@@ -36,17 +29,14 @@ declare_keys! {
     /// Default: none.
     const SEEDS: Key<Texts> = Key::texts("seeds")
         .variable("CALLRING_SEED")
-        .flag("--seed", |flags| texts(&flags.seed))
-        .listed_if(is_clustered)
-        .effective(|config| json!(config.cluster.as_ref().map(|cluster| &cluster.seeds)))
+        .flag("--seed")
         .example(r#"["10.0.0.2:7060", "10.0.0.3:7060"]"#);
 
     /// The directory with ca.pem, cluster.key, NAME.pem and NAME.key, where NAME is the node's
     /// name. `callring pki` creates these files. Required in a cluster.
     const PKI: Key<Text> = Key::text("pki", None)
         .variable("CALLRING_PKI")
-        .flag("--pki", |flags| texts(&flags.pki))
-        .listed_if(is_clustered)
+        .flag("--pki")
         .example(r#""/etc/callring/pki""#);
 
     /// The failure detection preset, which sets how soon a failed node is declared down: "local"
@@ -63,11 +53,18 @@ declare_keys! {
         "lan",
     )
     .variable("CALLRING_MEMBERSHIP")
-    .flag("--membership", |flags| texts(&flags.membership))
-    .listed_if(is_clustered)
+    .flag("--membership")
     .shared();
 }
 
-fn is_clustered(config: &Config) -> bool {
-    config.cluster.is_some()
+/// Returns the value that `config show` lists for a key, in place of the `value` that is given or
+/// the default.
+pub(super) fn effective(key: &str, value: Value, config: &Config) -> Option<Value> {
+    let cluster = config.cluster.as_ref()?;
+    Some(match key {
+        "listen" => json!(cluster.listen),
+        "advertise" => json!(cluster.advertise),
+        "seeds" => json!(cluster.seeds),
+        _ => value,
+    })
 }

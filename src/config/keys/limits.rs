@@ -3,11 +3,9 @@
 use callring_proto::base::limits::SIP_MESSAGE_BYTES_MAX;
 use callring_proto::base::quota::Quotas;
 use callring_proto::cluster::policy::Replication;
+use callring_runtime::config_reader::keys::{Key, NoDefault, Number, Reload, Texts, declare_keys};
 use callring_runtime::node::SipLimits;
 use callring_runtime::util::memory_limit;
-
-use super::key::{Key, Reload, declare_keys};
-use super::kinds::{NoDefault, Number, Texts};
 
 /// The largest connection limit, which is more than one machine has memory for.
 const CONNECTIONS_MAX: u64 = 1_000_000;
@@ -15,7 +13,7 @@ const CONNECTIONS_MAX: u64 = 1_000_000;
 const CALLS_MAX: u64 = 100_000_000;
 
 declare_keys! {
-    table "limits";
+    pub(in crate::config) table "limits";
 
     /// The maximum number of TCP, TLS and WebSocket connections ({range}). At the limit, the node
     /// closes the oldest connection without a call or registration, or else the new one. Default:

@@ -1,19 +1,7 @@
-//! The declarations of the settings, from which their handling follows.
+//! The list of all tables, and the keys of those that belong to no single feature.
 //!
-//! A [`Key`] declares one setting: its type, range, default, variable, flag, description, and how a
-//! reload and the other members treat it. To add a setting to one of the tables in this folder:
-//!
-//! 1. Declare it in that table's file.
-//! 2. Use it, as in `COPIES.value(check, raw)`, which also validates it.
-//! 3. Run the tests of `config` with `CALLRING_WRITE_PAGE=1`, which writes its description into
-//!    `deploy/callring.toml` and `docs/configuration.md`.
-//!
-//! The other tables are read by their features. [`TABLES`] declares only how a reload and the other
-//! members treat those.
-
-mod given;
-mod key;
-mod kinds;
+//! [`callring_runtime::config_reader::keys`] explains how to add a setting. For a table without
+//! declared keys, [`TABLES`] states how a reload and the other members treat its settings.
 
 pub(super) mod app;
 pub(super) mod cluster;
@@ -23,27 +11,34 @@ pub(super) mod replication;
 pub(super) mod sip;
 
 use callring_runtime::config_reader::Setting;
+use callring_runtime::config_reader::keys::{Key, Reload, Sharing};
+use serde_json::Value;
 
-pub(super) use self::given::GivenValues;
-pub(super) use self::key::{Key, Reload, Sharing};
+use super::Config;
 
 /// Stands for every `[app.NAME]`.
 const REMOTE_APP: &str = "app.NAME";
 
 /// All tables, in the order of `callring config show`.
 pub(super) const TABLES: &[Table] = &[
-    Table::new("node").keys(node::KEYS),
-    Table::new("sip").keys(sip::KEYS),
+    Table::new("node").keys(&[node::KEYS]),
+    Table::new("sip").keys(&[sip::KEYS]),
     Table::new("sip.listener").reload(Reload::RestartWithRules),
-    Table::new("cluster").keys(cluster::KEYS),
-    Table::new("replication").keys(replication::KEYS),
-    Table::new("limits").keys(limits::KEYS),
+    Table::new("cluster")
+        .keys(&[cluster::KEYS])
+        .effective(cluster::effective),
+    Table::new("replication")
+        .keys(&[replication::KEYS])
+        .effective(replication::effective),
+    Table::new("limits").keys(&[limits::KEYS]),
     Table::new("trace").reload(Reload::Always),
     Table::new("cdr").reload(Reload::UnlessEmbedded),
     Table::new("http").reload(Reload::Always),
     Table::new("admin"),
     Table::new("api"),
-    Table::new("app").keys(app::KEYS),
+    Table::new("app")
+        .keys(&[app::KEYS])
+        .effective(app::effective),
     Table::new(REMOTE_APP)
         .reload(Reload::RestartWithRules)
         .sharing(|key| match key {
@@ -81,7 +76,10 @@ pub(super) const TABLES: &[Table] = &[
 /// A table, or an array of tables, of the configuration file.
 pub(super) struct Table {
     pub(super) name: &'static str,
-    pub(super) keys: &'static [&'static Key],
+    /// The declared keys, in one list for each module that has some.
+    keys: &'static [&'static [&'static Key]],
+    /// Returns what `config show` lists for a key, from its name and its given value or default.
+    pub(super) effective: fn(&str, Value, &Config) -> Option<Value>,
     /// The reload rule of the settings that are not in `keys`.
     reload: Reload,
     /// The sharing of the settings that are not in `keys`, by their name.
@@ -94,13 +92,18 @@ impl Table {
         Self {
             name,
             keys: &[],
+            effective: |_, value, _| Some(value),
             reload: Reload::Restart,
             sharing: |_| Sharing::Local,
         }
     }
 
-    const fn keys(self, keys: &'static [&'static Key]) -> Self {
+    const fn keys(self, keys: &'static [&'static [&'static Key]]) -> Self {
         Self { keys, ..self }
+    }
+
+    const fn effective(self, effective: fn(&str, Value, &Config) -> Option<Value>) -> Self {
+        Self { effective, ..self }
     }
 
     const fn reload(self, reload: Reload) -> Self {
@@ -111,14 +114,18 @@ impl Table {
         Self { sharing, ..self }
     }
 
+    pub(super) fn declared_keys(&self) -> impl Iterator<Item = &'static Key> {
+        self.keys.iter().copied().flatten().copied()
+    }
+
     fn key(&self, name: &str) -> Option<&'static Key> {
-        self.keys.iter().copied().find(|key| key.name == name)
+        self.declared_keys().find(|key| key.name == name)
     }
 }
 
 /// Returns all declared keys.
 pub(super) fn all() -> impl Iterator<Item = &'static Key> {
-    TABLES.iter().flat_map(|table| table.keys).copied()
+    TABLES.iter().flat_map(Table::declared_keys)
 }
 
 /// Returns the index of a setting's table in [`TABLES`]. A member of a later release may list a

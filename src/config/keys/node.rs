@@ -1,28 +1,28 @@
 //! The keys of `[node]`.
 
 use callring_proto::cluster::view::Role;
-
-use super::key::{Key, Reload, declare_keys, texts};
-use super::kinds::{Boolean, Choice, Number, Text, Texts};
+use callring_runtime::config_reader::keys::{
+    Boolean, Choice, Key, Number, Reload, Text, Texts, declare_keys,
+};
 
 /// The maximum number of shards of a node. More threads than cores bring no benefit.
 const SHARDS_MAX: u16 = 128;
 
 declare_keys! {
-    table "node";
+    pub(in crate::config) table "node";
 
     /// The node's name. It is one lower-case DNS label of at most 63 characters, and must be the
     /// first DNS name in the node's certificate. Required in a cluster. Default: {default}.
     const NAME: Key<Text> = Key::text("name", Some("standalone"))
         .variable("CALLRING_NAME")
-        .flag("--name", |flags| texts(&flags.name))
+        .flag("--name")
         .example(r#""sip-1""#);
 
     /// The node's failure domain, such as a rack. Replicas are placed in other zones first. The
     /// name has at most 63 printable ASCII characters and no spaces. Default: none.
     const ZONE: Key<Text> = Key::text("zone", Some(""))
         .variable("CALLRING_ZONE")
-        .flag("--zone", |flags| texts(&flags.zone))
+        .flag("--zone")
         .example(r#""rack-a""#);
 
     /// The node's site, such as a data centre, named like a zone. One replica of each call is
@@ -57,7 +57,7 @@ declare_keys! {
         "member",
     )
     .variable("CALLRING_ROLE")
-    .flag("--role", |flags| texts(&flags.role));
+    .flag("--role");
 
     /// The node's relative share of the hash ring, and so of the replicas ({range}). With 0 it
     /// holds no replicas. Default: {default}.
@@ -69,7 +69,7 @@ declare_keys! {
     const SHARDS: Key<Number> =
         Key::number("shards", 1..=SHARDS_MAX as u64, || shards_per_core().into())
             .variable("CALLRING_SHARDS")
-            .flag("--shards", |flags| texts(flags.shards))
+            .flag("--shards")
             .example("4");
 
     /// The maximum time for handing calls over after SIGTERM or `callring leave`, in seconds

@@ -3,14 +3,15 @@
 use callring_proto::app::MinorityPolicy;
 use callring_proto::base::time::millis;
 use callring_proto::cluster::policy::{AckPolicy, AlonePolicy, ReplicateFrom, Replication};
+use callring_runtime::config_reader::keys::{
+    Boolean, Choice, Key, Number, Reload, Sharing, declare_keys,
+};
 use serde_json::{Value, json};
 
-use super::key::{Key, Reload, Sharing, declare_keys};
-use super::kinds::{Boolean, Choice, Number};
-use crate::config::keywords;
+use crate::config::{Config, keywords};
 
 declare_keys! {
-    table "replication";
+    pub(in crate::config) table "replication";
 
     /// The replication factor: the number of members that hold each call, including its owner
     /// ({range}). How many simultaneous failures a call survives also depends on `ack`. Default:
@@ -42,7 +43,6 @@ declare_keys! {
     /// continues to ring on another node. Default: "confirmed" if `kind` in `[app]` is "answer",
     /// otherwise "early".
     const WHEN: Key<Choice<ReplicateFrom>> = Key::choice("when", &keywords::WHEN, "confirmed")
-        .effective(|config| json!(keywords::when(config.replication.when)))
         .shared();
 
     // Only `true` is supported, so the example leaves it out.
@@ -86,6 +86,15 @@ declare_keys! {
         "auto",
     )
     .reload(Reload::Rule);
+}
+
+/// Returns the value that `config show` lists for a key, in place of the `value` that is given or
+/// the default.
+pub(super) fn effective(key: &str, value: Value, config: &Config) -> Option<Value> {
+    Some(match key {
+        "when" => json!(keywords::when(config.replication.when)),
+        _ => value,
+    })
 }
 
 /// Replaces `ack = "disk"` by "one". Each member decides whether it also waits for its store.

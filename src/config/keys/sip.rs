@@ -3,13 +3,13 @@
 use callring_proto::app::Apps;
 use callring_proto::cluster::policy::MergedPolicy;
 use callring_proto::sip::dialog::session_timer::MIN_SE;
+use callring_runtime::config_reader::keys::{
+    Choice, CodePoint, Custom, Key, Number, Reload, declare_keys,
+};
 use callring_runtime::node::SipLimits;
 
-use super::key::{Key, Reload, declare_keys};
-use super::kinds::{Choice, Custom, Number};
-
 declare_keys! {
-    table "sip";
+    pub(in crate::config) table "sip";
 
     /// The handling of merged requests, where one forked request arrives by two paths (RFC 3261,
     /// 8.2.2.2). "reject" responds to the later one with 482, and "accept" treats both as calls.
@@ -67,5 +67,5 @@ declare_keys! {
     /// The DSCP of all SIP packets that the node sends, over every transport: a number (0 to 63) or
     /// a name ("cs0" to "cs7", "af11" to "af43", "ef", "va", "le" or "be"). Signalling usually gets
     /// "cs3" or "cs5". Traffic between nodes is not marked. Default: none.
-    const DSCP: Key<Custom> = Key::custom("dscp").example(r#""cs3""#);
+    const DSCP: Key<CodePoint> = Key::dscp("dscp").example(r#""cs3""#);
 }

@@ -4,7 +4,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::super::keys::{Key, TABLES};
+use callring_runtime::config_reader::keys::Key;
+
+use super::super::keys::{TABLES, Table};
 use super::super::raw::RawConfig;
 use super::super::{Config, EXAMPLE, Env, Flags, Place, Problem};
 
@@ -78,15 +80,15 @@ fn wrap(words: &[String], prefix: &str) -> String {
 /// Rewrites the paragraphs of the declared keys, which directly follow their table's header.
 fn with_declared_keys(example: &str) -> String {
     let mut paragraphs = Vec::new();
-    let mut declared: &[&Key] = &[];
-    for paragraph in example.split("\n\n") {
+    let mut declared: Vec<&Key> = Vec::new();
+    for paragraph in example.trim_end().split("\n\n") {
         let last_line = paragraph.lines().last().unwrap();
         let last_line = last_line.strip_prefix('#').unwrap_or(last_line);
 
         if last_line.starts_with('[') {
             let name = last_line.trim_matches(['[', ']']);
             let table = TABLES.iter().find(|table| table.name == name);
-            declared = table.map_or(&[], |table| table.keys);
+            declared = table.into_iter().flat_map(Table::declared_keys).collect();
             paragraphs.push(paragraph.to_owned());
             paragraphs.extend(declared.iter().filter_map(|key| key_paragraph(name, key)));
             continue;
@@ -97,7 +99,7 @@ fn with_declared_keys(example: &str) -> String {
             paragraphs.push(paragraph.to_owned());
         }
     }
-    paragraphs.join("\n\n")
+    paragraphs.join("\n\n") + "\n"
 }
 
 /// Renders a key's description and value as they appear in the example.
@@ -130,7 +132,7 @@ fn assert_current(file: &str, source: &str, current: &str) {
 #[test]
 fn example_describes_the_declared_keys() {
     let generated = with_declared_keys(EXAMPLE);
-    assert_current("deploy/callring.toml", "src/config/keys", &generated);
+    assert_current("deploy/callring.toml", "the declared keys", &generated);
 }
 
 #[test]

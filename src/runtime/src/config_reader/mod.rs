@@ -3,6 +3,7 @@
 
 pub mod address;
 mod duration;
+pub mod keys;
 pub mod networks;
 mod origin;
 mod syntax_hint;

@@ -391,6 +391,13 @@ impl<'t, 'a> Section<'t, 'a> {
         sections
     }
 
+    /// Marks `key` as known without reading it.
+    pub(super) fn allow(&mut self, key: &'static str) {
+        if !self.known_keys.contains(&key) {
+            self.known_keys.push(key);
+        }
+    }
+
     /// Reports an error for each of `keys` that is present. Used for planned keys that this version
     /// does not implement.
     pub fn reject(&mut self, keys: &[&'static str], reason: &str) {
@@ -470,7 +477,7 @@ impl<'t, 'a> Section<'t, 'a> {
 
     /// Marks `key` as known, and returns its value and location if it is present.
     fn take(&mut self, key: &'static str) -> Option<(&'t Spanned<DeValue<'a>>, Place)> {
-        self.known_keys.push(key);
+        self.allow(key);
         let (_, value) = self.table.iter().find(|(name, _)| name.get_ref() == key)?;
         let place = self.document.place(&value.span(), &self.path_of(key));
         Some((value, place))

@@ -5,19 +5,20 @@
 //! finds all errors.
 
 use std::ops::RangeInclusive;
+use std::path::PathBuf;
 use std::str::FromStr;
 
-use callring_runtime::config_reader::{Problem, Section, Sourced, Validator};
 use serde_json::{Value, json};
 
 use super::Key;
-use super::given::GivenValue;
-use crate::config::raw::RawConfig;
+use super::given::{GivenValue, GivenValues};
+use crate::config_reader::{Problem, Section, Sourced, Validator};
+use crate::util::Dscp;
 
 type Parsed = Result<GivenValue, Problem>;
 
 /// The type of a setting, with its range and default. The provided methods suit a string.
-pub(in crate::config) trait Kind {
+pub trait Kind {
     /// Reads the key `name` from its table in the file.
     fn read(&self, table: &mut Section<'_, '_>, name: &'static str) -> Option<GivenValue> {
         table.string(name).map(GivenValue::Text)
@@ -38,7 +39,6 @@ pub(in crate::config) trait Kind {
         Value::Null
     }
 
-    #[cfg(test)]
     fn range(&self) -> Option<&RangeInclusive<u64>> {
         None
     }
@@ -51,20 +51,20 @@ fn parse<T: FromStr>(text: Sourced<String>, expected: &str) -> Result<Sourced<T>
     }
 }
 
-fn given_text<'a>(key: &Key, raw: &'a RawConfig) -> Option<&'a Sourced<String>> {
-    match raw.given.get(key)? {
+fn given_text<'a>(key: &Key, values: &'a impl AsRef<GivenValues>) -> Option<&'a Sourced<String>> {
+    match values.as_ref().get(key)? {
         GivenValue::Text(given) => Some(given),
         _ => None,
     }
 }
 
 /// The default of a [`Number`]: a function that returns it, or [`NoDefault`].
-pub(in crate::config) trait NumberDefault: 'static {
+pub trait NumberDefault: 'static {
     fn get(&self) -> Option<u64>;
 }
 
 /// The default of a number that may stay unset.
-pub(in crate::config) struct NoDefault;
+pub struct NoDefault;
 
 impl NumberDefault for NoDefault {
     fn get(&self) -> Option<u64> {
@@ -79,7 +79,7 @@ impl NumberDefault for fn() -> u64 {
 }
 
 /// An integer in a range.
-pub(in crate::config) struct Number<D = fn() -> u64> {
+pub struct Number<D = fn() -> u64> {
     range: RangeInclusive<u64>,
     default: D,
 }
@@ -97,35 +97,34 @@ impl<D: NumberDefault> Kind for Number<D> {
         json!(self.default.get())
     }
 
-    #[cfg(test)]
     fn range(&self) -> Option<&RangeInclusive<u64>> {
         Some(&self.range)
     }
 }
 
 impl<D: NumberDefault> Key<Number<D>> {
-    pub(in crate::config) fn given<'a>(&self, raw: &'a RawConfig) -> Option<&'a Sourced<u64>> {
-        match raw.given.get(self)? {
+    pub fn given<'a>(&self, values: &'a impl AsRef<GivenValues>) -> Option<&'a Sourced<u64>> {
+        match values.as_ref().get(self)? {
             GivenValue::Number(given) => Some(given),
             _ => None,
         }
     }
 
     /// Returns the validated value, if one is given.
-    pub(in crate::config) fn value_if_given<T: TryFrom<u64>>(
+    pub fn value_if_given<T: TryFrom<u64>>(
         &self,
         check: &mut Validator,
-        raw: &RawConfig,
+        values: &impl AsRef<GivenValues>,
     ) -> Option<T> {
         let (min, max) = self.kind.range.clone().into_inner();
-        Some(check.number(Some(self.given(raw)?), min, max, min))
+        Some(check.number(Some(self.given(values)?), min, max, min))
     }
 }
 
 impl Key<Number> {
     /// Declares a number. Its default is a function, because many come from the `Default` of the
     /// type that embedders use, or from the machine.
-    pub(super) const fn number(
+    pub const fn number(
         name: &'static str,
         range: RangeInclusive<u64>,
         default: fn() -> u64,
@@ -133,25 +132,25 @@ impl Key<Number> {
         Self::new(name, Number { range, default })
     }
 
-    pub(in crate::config) fn value<T: TryFrom<u64>>(
+    pub fn value<T: TryFrom<u64>>(
         &self,
         check: &mut Validator,
-        raw: &RawConfig,
+        values: &impl AsRef<GivenValues>,
     ) -> T {
         let (min, max) = self.kind.range.clone().into_inner();
-        check.number(self.given(raw), min, max, (self.kind.default)())
+        check.number(self.given(values), min, max, (self.kind.default)())
     }
 }
 
 impl Key<Number<NoDefault>> {
-    pub(super) const fn optional_number(name: &'static str, range: RangeInclusive<u64>) -> Self {
+    pub const fn optional_number(name: &'static str, range: RangeInclusive<u64>) -> Self {
         let default = NoDefault;
         Self::new(name, Number { range, default })
     }
 }
 
 /// A string, which the code that uses it validates.
-pub(in crate::config) struct Text {
+pub struct Text {
     default: Option<&'static str>,
 }
 
@@ -162,29 +161,42 @@ impl Kind for Text {
 }
 
 impl Key<Text> {
-    pub(super) const fn text(name: &'static str, default: Option<&'static str>) -> Self {
+    pub const fn text(name: &'static str, default: Option<&'static str>) -> Self {
         Self::new(name, Text { default })
     }
 
-    pub(in crate::config) fn given<'a>(&self, raw: &'a RawConfig) -> Option<&'a Sourced<String>> {
-        given_text(self, raw)
+    pub fn given<'a>(&self, values: &'a impl AsRef<GivenValues>) -> Option<&'a Sourced<String>> {
+        given_text(self, values)
+    }
+
+    /// Like `given`, for a setting in which "" means none.
+    pub fn non_empty<'a>(
+        &self,
+        values: &'a impl AsRef<GivenValues>,
+    ) -> Option<&'a Sourced<String>> {
+        self.given(values).filter(|given| !given.value.is_empty())
+    }
+
+    /// Returns the given string as a path.
+    pub fn path(&self, values: &impl AsRef<GivenValues>) -> Option<PathBuf> {
+        self.given(values).map(|given| PathBuf::from(&given.value))
     }
 
     /// Returns the given string, or else the default, or else an empty one.
-    pub(in crate::config) fn value(&self, raw: &RawConfig) -> String {
-        let given = self.given(raw).map(|given| &*given.value);
+    pub fn value(&self, values: &impl AsRef<GivenValues>) -> String {
+        let given = self.given(values).map(|given| &*given.value);
         given.or(self.kind.default).unwrap_or("").to_owned()
     }
 
-    pub(in crate::config) fn set_if_absent(&self, raw: &mut RawConfig, text: Sourced<String>) {
-        if self.given(raw).is_none() {
-            raw.given.set(self, GivenValue::Text(text));
+    pub fn set_if_absent(&self, values: &mut GivenValues, text: Sourced<String>) {
+        if self.given(values).is_none() {
+            values.set(self, GivenValue::Text(text));
         }
     }
 }
 
 /// A list of strings, which the code that uses it validates. It is empty by default.
-pub(in crate::config) struct Texts;
+pub struct Texts;
 
 impl Kind for Texts {
     fn read(&self, table: &mut Section<'_, '_>, name: &'static str) -> Option<GivenValue> {
@@ -205,26 +217,26 @@ impl Kind for Texts {
 }
 
 impl Key<Texts> {
-    pub(super) const fn texts(name: &'static str) -> Self {
+    pub const fn texts(name: &'static str) -> Self {
         Self::new(name, Texts)
     }
 
-    pub(in crate::config) fn given<'a>(&self, raw: &'a RawConfig) -> &'a [Sourced<String>] {
-        match raw.given.get(self) {
+    pub fn given<'a>(&self, values: &'a impl AsRef<GivenValues>) -> &'a [Sourced<String>] {
+        match values.as_ref().get(self) {
             Some(GivenValue::Texts(given)) => given,
             _ => &[],
         }
     }
 
-    pub(in crate::config) fn push(&self, raw: &mut RawConfig, text: Sourced<String>) {
-        let mut texts = self.given(raw).to_vec();
+    pub fn push(&self, values: &mut GivenValues, text: Sourced<String>) {
+        let mut texts = self.given(values).to_vec();
         texts.push(text);
-        raw.given.set(self, GivenValue::Texts(texts));
+        values.set(self, GivenValue::Texts(texts));
     }
 }
 
 /// `true` or `false`.
-pub(in crate::config) struct Boolean {
+pub struct Boolean {
     default: bool,
 }
 
@@ -243,25 +255,25 @@ impl Kind for Boolean {
 }
 
 impl Key<Boolean> {
-    pub(super) const fn boolean(name: &'static str, default: bool) -> Self {
+    pub const fn boolean(name: &'static str, default: bool) -> Self {
         Self::new(name, Boolean { default })
     }
 
-    pub(in crate::config) fn given<'a>(&self, raw: &'a RawConfig) -> Option<&'a Sourced<bool>> {
-        match raw.given.get(self)? {
+    pub fn given<'a>(&self, values: &'a impl AsRef<GivenValues>) -> Option<&'a Sourced<bool>> {
+        match values.as_ref().get(self)? {
             GivenValue::Boolean(given) => Some(given),
             _ => None,
         }
     }
 
-    pub(in crate::config) fn value(&self, raw: &RawConfig) -> bool {
-        let given = self.given(raw);
+    pub fn value(&self, values: &impl AsRef<GivenValues>) -> bool {
+        let given = self.given(values);
         given.map_or(self.kind.default, |given| given.value)
     }
 }
 
 /// One of several keywords, each of which stands for a `T`.
-pub(in crate::config) struct Choice<T: 'static> {
+pub struct Choice<T: 'static> {
     choices: &'static [(&'static str, T)],
     default: &'static str,
 }
@@ -273,7 +285,7 @@ impl<T> Kind for Choice<T> {
 }
 
 impl<T: Copy> Key<Choice<T>> {
-    pub(super) const fn choice(
+    pub const fn choice(
         name: &'static str,
         choices: &'static [(&'static str, T)],
         default: &'static str,
@@ -281,31 +293,54 @@ impl<T: Copy> Key<Choice<T>> {
         Self::new(name, Choice { choices, default })
     }
 
-    pub(in crate::config) fn given<'a>(&self, raw: &'a RawConfig) -> Option<&'a Sourced<String>> {
-        given_text(self, raw)
+    pub fn given<'a>(&self, values: &'a impl AsRef<GivenValues>) -> Option<&'a Sourced<String>> {
+        given_text(self, values)
     }
 
-    pub(in crate::config) fn value(&self, check: &mut Validator, raw: &RawConfig) -> T {
+    pub fn value(&self, check: &mut Validator, values: &impl AsRef<GivenValues>) -> T {
         let Choice { choices, default } = self.kind;
         let (_, default) = choices
             .iter()
             .find(|(keyword, _)| *keyword == default)
             .expect("the default is one of the keywords");
-        check.choice(self.given(raw), choices, *default)
+        check.choice(self.given(values), choices, *default)
     }
 }
 
-/// A value with a syntax of its own, which `RawConfig` reads and holds.
-pub(in crate::config) struct Custom;
+/// A DSCP, by its number or name. There is none by default.
+pub struct CodePoint;
+
+impl Kind for CodePoint {
+    fn read(&self, table: &mut Section<'_, '_>, name: &'static str) -> Option<GivenValue> {
+        table.parsed(name).map(GivenValue::CodePoint)
+    }
+}
+
+impl Key<CodePoint> {
+    pub const fn dscp(name: &'static str) -> Self {
+        Self::new(name, CodePoint).listed_as_written()
+    }
+
+    pub fn value(&self, values: &impl AsRef<GivenValues>) -> Option<Dscp> {
+        match values.as_ref().get(self)? {
+            GivenValue::CodePoint(given) => Some(given.value),
+            _ => None,
+        }
+    }
+}
+
+/// A value with a syntax of its own, which its feature reads and holds.
+pub struct Custom;
 
 impl Kind for Custom {
-    fn read(&self, _table: &mut Section<'_, '_>, _name: &'static str) -> Option<GivenValue> {
+    fn read(&self, table: &mut Section<'_, '_>, name: &'static str) -> Option<GivenValue> {
+        table.allow(name);
         None
     }
 }
 
 impl Key<Custom> {
-    pub(super) const fn custom(name: &'static str) -> Self {
+    pub const fn custom(name: &'static str) -> Self {
         Self::new(name, Custom).listed_as_written()
     }
 }

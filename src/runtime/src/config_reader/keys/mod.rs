@@ -1,33 +1,53 @@
-//! The declaration of one setting.
+//! The declaration of a setting, from which its handling follows.
+//!
+//! A [`Key`] declares one setting: its type, range, default, variable, flag, description, and how a
+//! reload and the other members treat it. To add a setting to a table:
+//!
+//! 1. Declare it in that table's [`declare_keys`].
+//! 2. Use it, as in `COPIES.value(check, given)`, which also validates it.
+//! 3. Run the tests of `callring::config` with `CALLRING_WRITE_PAGE=1`, which writes its
+//!    description into `deploy/callring.toml` and `docs/configuration.md`.
+
+mod given;
+mod kinds;
 
 use serde_json::Value;
 
-use super::kinds::Kind;
-use crate::config::{Config, Flags};
+pub use self::given::{GivenValue, GivenValues};
+pub use self::kinds::{
+    Boolean, Choice, CodePoint, Custom, Kind, NoDefault, Number, NumberDefault, Text, Texts,
+};
+pub use crate::declare_keys;
 
-/// Declares the keys of a table as constants, and lists them in `KEYS`.
+/// Declares the keys of a table as constants, and lists them in `KEYS`. All have the visibility
+/// that precedes `table`. The methods of [`Key`] that follow `with` are applied to every key.
 ///
 /// A key's doc comment is its description in the example file and the manual. In it, `{range}` and
 /// `{default}` stand for the declared values. A key without one is left out of both.
+#[macro_export]
 macro_rules! declare_keys {
     (
-        table $table:literal;
+        $visibility:vis table $table:literal $(with $($method:ident($($argument:expr)?)),+)?;
         $($(#[doc = $line:literal])* const $id:ident: $type:ty = $key:expr;)*
     ) => {
+        const fn in_table<K>(key: Key<K>, description: &'static str) -> Key<K> {
+            key.described($table, description) $($(.$method($($argument)?))+)?
+        }
+
         $(
             $(#[doc = $line])*
-            pub(in crate::config) const $id: $type = $key.described($table, concat!($($line),*));
+            $visibility const $id: $type = in_table($key, concat!($($line),*));
         )*
 
-        pub(in crate::config) const KEYS: &[&Key] = &[$(&$id),*];
+        /// The declared keys of the table.
+        $visibility const KEYS: &[&Key] = &[$(&$id),*];
     };
 }
-pub(super) use declare_keys;
 
-/// When a changed setting takes effect. `ConfigDiff::between` copies the fields of [`Config`] that
-/// belong to the applied ones.
+/// When a changed setting takes effect. The server's `ConfigDiff::between` copies the validated
+/// values of the applied ones.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::config) enum Reload {
+pub enum Reload {
     /// At the next restart.
     Restart,
     /// At the next restart. The rules are validated against this setting, so they wait for it.
@@ -46,7 +66,7 @@ pub(in crate::config) enum Reload {
 
 /// What all members should have in common in a setting.
 #[derive(Clone, Copy)]
-pub(in crate::config) enum Sharing {
+pub enum Sharing {
     /// Nothing, as with a path or the node's name.
     Local,
     /// The value.
@@ -59,35 +79,26 @@ pub(in crate::config) enum Sharing {
     Derived(fn(&Value) -> Value),
 }
 
-/// A command-line flag that overrides a setting.
-#[derive(Clone, Copy)]
-pub(super) struct Flag {
-    pub(super) name: &'static str,
-    /// Returns the flag's values, which are none if it is absent.
-    pub(super) values: fn(&Flags) -> Vec<String>,
-}
-
 /// One setting. Unless its declaration states otherwise, it is local to the node, changes at a
 /// restart, and can be given only in the file.
-pub(in crate::config) struct Key<K: ?Sized = dyn Kind> {
-    pub(super) table: &'static str,
-    pub(in crate::config) name: &'static str,
-    pub(in crate::config) variable: Option<&'static str>,
-    pub(super) flag: Option<Flag>,
-    pub(super) reload: Reload,
-    pub(super) sharing: Sharing,
+pub struct Key<K: ?Sized = dyn Kind> {
+    table: &'static str,
+    pub name: &'static str,
+    pub variable: Option<&'static str>,
+    /// The command-line flag that overrides the setting.
+    pub flag: Option<&'static str>,
+    pub reload: Reload,
+    pub sharing: Sharing,
     /// Whether `config show` lists the effective value. Otherwise it lists what the file has.
-    pub(super) is_listed: fn(&Config) -> bool,
-    /// Returns the effective value, if that is not simply the given value or else the default.
-    pub(super) effective: Option<fn(&Config) -> Value>,
+    pub is_listed: bool,
     description: &'static str,
     /// The value in the example file as TOML, if that is not the default.
     example: Option<&'static str>,
-    pub(super) kind: K,
+    kind: K,
 }
 
 impl<K> Key<K> {
-    pub(super) const fn new(name: &'static str, kind: K) -> Self {
+    pub const fn new(name: &'static str, kind: K) -> Self {
         Self {
             table: "",
             name,
@@ -95,8 +106,7 @@ impl<K> Key<K> {
             flag: None,
             reload: Reload::Restart,
             sharing: Sharing::Local,
-            is_listed: |_| true,
-            effective: None,
+            is_listed: true,
             description: "",
             example: None,
             kind,
@@ -104,66 +114,52 @@ impl<K> Key<K> {
     }
 
     /// Adds the parts of the declaration that [`declare_keys`] supplies.
-    pub(super) const fn described(mut self, table: &'static str, text: &'static str) -> Self {
+    pub const fn described(mut self, table: &'static str, text: &'static str) -> Self {
         self.table = table;
         self.description = text;
         self
     }
 
-    pub(super) const fn variable(mut self, name: &'static str) -> Self {
+    pub const fn variable(mut self, name: &'static str) -> Self {
         self.variable = Some(name);
         self
     }
 
-    pub(super) const fn flag(
-        mut self,
-        name: &'static str,
-        values: fn(&Flags) -> Vec<String>,
-    ) -> Self {
-        self.flag = Some(Flag { name, values });
+    pub const fn flag(mut self, name: &'static str) -> Self {
+        self.flag = Some(name);
         self
     }
 
-    pub(super) const fn reload(mut self, reload: Reload) -> Self {
+    pub const fn reload(mut self, reload: Reload) -> Self {
         self.reload = reload;
         self
     }
 
-    pub(super) const fn sharing(mut self, sharing: Sharing) -> Self {
+    pub const fn sharing(mut self, sharing: Sharing) -> Self {
         self.sharing = sharing;
         self
     }
 
     /// Requires the same value on all members.
-    pub(super) const fn shared(self) -> Self {
+    pub const fn shared(self) -> Self {
         self.sharing(Sharing::Value)
     }
 
-    pub(super) const fn listed_if(mut self, is_listed: fn(&Config) -> bool) -> Self {
-        self.is_listed = is_listed;
-        self
-    }
-
     /// Leaves the setting out of `config show` unless the file has it.
-    pub(super) const fn listed_as_written(self) -> Self {
-        self.listed_if(|_| false)
-    }
-
-    pub(super) const fn effective(mut self, value: fn(&Config) -> Value) -> Self {
-        self.effective = Some(value);
+    pub const fn listed_as_written(mut self) -> Self {
+        self.is_listed = false;
         self
     }
 
-    pub(super) const fn example(mut self, toml: &'static str) -> Self {
+    pub const fn example(mut self, toml: &'static str) -> Self {
         self.example = Some(toml);
         self
     }
 }
 
-#[cfg(test)]
 impl Key {
     /// Returns the description with its range and default, or `None` if the key has none.
-    pub(in crate::config) fn description(&self) -> Option<String> {
+    pub fn description(&self) -> Option<String> {
         let mut text = self
             .description
             .replace("{default}", &self.kind.default().to_string());
@@ -174,13 +170,8 @@ impl Key {
     }
 
     /// Returns the value in the example file, as TOML.
-    pub(in crate::config) fn example_value(&self) -> String {
+    pub fn example_value(&self) -> String {
         self.example
             .map_or_else(|| self.kind.default().to_string(), str::to_owned)
     }
-}
-
-/// Returns the values of a field of [`Flags`] as text.
-pub(super) fn texts(values: impl IntoIterator<Item = impl ToString>) -> Vec<String> {
-    values.into_iter().map(|value| value.to_string()).collect()
 }
