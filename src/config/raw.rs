@@ -22,7 +22,7 @@ use super::raw_peer::{RawPeer, read_peer};
 use super::raw_route::{RawRoute, read_route};
 use crate::cdr::config::RawCdr;
 use crate::registrar::config::RawRegistrar;
-use crate::trace::config::RawTrace;
+use crate::trace;
 
 /// A `[[sip.listener]]`, or one `--sip`.
 #[derive(Clone, Debug)]
@@ -56,7 +56,6 @@ impl RawListener {
 pub(crate) struct RawConfig {
     /// The values of the declared keys, except those of arrays of tables.
     pub(super) given: GivenValues,
-    pub(super) trace: RawTrace,
     pub(super) cdr: RawCdr,
     pub(super) http: Vec<RawHttp>,
     pub(crate) listeners: Vec<RawListener>,
@@ -126,7 +125,8 @@ impl RawConfig {
         if let Some(limits) = top.table("limits") {
             raw.read_limits(limits);
         }
-        raw.trace = top.table("trace").map(RawTrace::read).unwrap_or_default();
+        raw.given
+            .read_table(trace::config::KEYS, top.table("trace"));
         raw.cdr = top.table("cdr").map(RawCdr::read).unwrap_or_default();
         raw.http = top.tables("http").into_iter().map(RawHttp::read).collect();
 

@@ -21,6 +21,7 @@ use callring_webhooks::http_client_config::HttpConfig;
 use super::keys::{self, cluster, limits, node, replication};
 use super::raw::{RawConfig, RawListener};
 use super::{Cluster, Config, Env, placement};
+use crate::trace;
 
 /// The default port of the links between nodes.
 const CLUSTER_PORT: u16 = 7060;
@@ -82,7 +83,7 @@ pub(super) fn validate(
         name,
         zone: placement::short_name(check, "zone", node::ZONE.given(raw)),
         placement: placement::validate(check, raw),
-        trace: raw.trace.validate(check, &peer_names),
+        trace: trace::config::validate(check, &raw.given, &peer_names),
         cdr: raw.cdr.validate(check, env.log_directory()),
         http,
         store: raw.store.validate(

@@ -4,23 +4,59 @@ use std::path::PathBuf;
 
 use callring_proto::io::TraceRules;
 use callring_runtime::config_reader::address::host_port;
-use callring_runtime::config_reader::{Section, Sourced, Validator};
+use callring_runtime::config_reader::keys::{
+    GivenValues, Key, Number, Reload, Text, Texts, declare_keys,
+};
+use callring_runtime::config_reader::{Sourced, Validator};
 use callring_runtime::http::Url;
 use callring_runtime::pki;
 
 use super::hep::HepPassword;
 
-/// The default size of the buffer for traced calls, in MiB.
-const MESSAGES_MB: u64 = 16;
-/// The default size of the buffer that records how all other calls ended, in MiB.
-const ENDS_MB: u64 = 2;
-/// The default capture agent id in HEP packets.
-const HEP_AGENT_ID: u64 = 2_001;
 const BUDGET_MB_MAX: u64 = 4_096;
 /// The maximum number of traced numbers. Each is compared with every message.
 const NUMBERS_MAX: usize = 64;
 /// The size limit of the HEP password, which every packet carries.
 const PASSWORD_BYTES_MAX: usize = 256;
+
+declare_keys! {
+    pub(crate) table "trace" with reload(Reload::Always), listed_as_written();
+
+    /// The names of the peers whose calls are traced. Default: none.
+    const PEERS: Key<Texts> = Key::texts("peers").example(r#"["carrier"]"#);
+
+    /// Up to 64 numbers. A call is traced if its From, To or Request-URI contains one. Default:
+    /// none.
+    const NUMBERS: Key<Texts> = Key::texts("numbers").example(r#"["4930123456"]"#);
+
+    /// The sampling rate: one call in this many is traced ({range}). 1 traces all calls, and 0
+    /// disables sampling. Default: {default}.
+    const ONE_IN: Key<Number> = Key::number("one_in", 0..=u32::MAX as u64, || 0);
+
+    /// The memory for traced calls, in MiB ({range}). The oldest are discarded first. Default:
+    /// {default}.
+    const MESSAGES_MB: Key<Number> = Key::number("messages_mb", 0..=BUDGET_MB_MAX, || 16);
+
+    /// The memory for the outcomes of all other calls, which `callring why` reports, in MiB
+    /// ({range}). The oldest are discarded first. Default: {default}.
+    const ENDS_MB: Key<Number> = Key::number("ends_mb", 0..=BUDGET_MB_MAX, || 2);
+
+    /// The HOST:PORT of a Homer server that receives traced messages (HEP 3 over UDP). Default:
+    /// none.
+    const HEP: Key<Text> = Key::text("hep", None).example(r#""10.0.0.7:9060""#);
+
+    /// The capture agent ID in HEP packets ({range}). Default: {default}.
+    const HEP_ID: Key<Number> = Key::number("hep_id", 0..=u32::MAX as u64, || 2_001);
+
+    /// A file (mode 0600) with the password that the HEP collector requires. HEP sends it
+    /// unencrypted. Default: none.
+    const HEP_PASSWORD_FILE: Key<Text> =
+        Key::text("hep_password_file", None).example(r#""/etc/callring/hep.password""#);
+
+    /// The URL of an OpenTelemetry collector that receives traced calls (OTLP over HTTP). Default:
+    /// none.
+    const OTLP: Key<Text> = Key::text("otlp", None).example(r#""http://127.0.0.1:4318/v1/traces""#);
+}
 
 /// `[trace]`, validated.
 #[derive(Clone, Debug)]
@@ -58,103 +94,68 @@ impl TraceConfig {
     }
 }
 
-/// `[trace]` as written.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct RawTrace {
-    peers: Vec<Sourced<String>>,
-    numbers: Vec<Sourced<String>>,
-    one_in: Option<Sourced<u64>>,
-    messages_mb: Option<Sourced<u64>>,
-    ends_mb: Option<Sourced<u64>>,
-    hep: Option<Sourced<String>>,
-    hep_id: Option<Sourced<u64>>,
-    hep_password_file: Option<Sourced<String>>,
-    otlp: Option<Sourced<String>>,
-}
-
-impl RawTrace {
-    pub(crate) fn read(mut trace: Section<'_, '_>) -> Self {
-        let is_set = |given: &Sourced<String>| !given.value.is_empty();
-        let raw = Self {
-            peers: trace.strings("peers"),
-            numbers: trace.strings("numbers"),
-            one_in: trace.number("one_in"),
-            messages_mb: trace.number("messages_mb"),
-            ends_mb: trace.number("ends_mb"),
-            hep: trace.string("hep").filter(is_set),
-            hep_id: trace.number("hep_id"),
-            hep_password_file: trace.string("hep_password_file").filter(is_set),
-            otlp: trace.string("otlp").filter(is_set),
-        };
-
-        trace.finish();
-        raw
+/// Validates the table. `peers` are the names of all peers.
+pub(crate) fn validate(check: &mut Validator, values: &GivenValues, peers: &[&str]) -> TraceConfig {
+    let is_unknown = |peer: &&Sourced<String>| !peers.contains(&&*peer.value);
+    for peer in PEERS.given(values).iter().filter(is_unknown) {
+        let text = format!("no [[peer]] is named \"{}\"", peer.value.escape_debug());
+        check.error(peer, text);
     }
 
-    /// Validates the table. `peers` are the names of all peers.
-    ///
-    /// The arguments of `check.number` are the given value, its minimum, its maximum and its
-    /// default.
-    pub(crate) fn validate(&self, check: &mut Validator, peers: &[&str]) -> TraceConfig {
-        let is_unknown = |peer: &&Sourced<String>| !peers.contains(&&*peer.value);
-        for peer in self.peers.iter().filter(is_unknown) {
-            let text = format!("no [[peer]] is named \"{}\"", peer.value.escape_debug());
-            check.error(peer, text);
-        }
-
-        let empty = self.numbers.iter().find(|number| number.value.is_empty());
-        if let Some(number) = empty.or(self.numbers.get(NUMBERS_MAX)) {
-            let text = format!(
-                "expected at most {NUMBERS_MAX} numbers, none of them empty; to trace all calls, \
+    let numbers = NUMBERS.given(values);
+    let empty = numbers.iter().find(|number| number.value.is_empty());
+    if let Some(number) = empty.or(numbers.get(NUMBERS_MAX)) {
+        let text = format!(
+            "expected at most {NUMBERS_MAX} numbers, none of them empty; to trace all calls, \
                  set one_in = 1"
-            );
-            check.error(number, text);
-        }
+        );
+        check.error(number, text);
+    }
 
-        let hep = self.hep.as_ref();
-        if let Some(hep) = hep.filter(|hep| !matches!(host_port(&hep.value), Some((_, Some(_))))) {
-            check.error(hep, "expected HOST:PORT, e.g. homer.example.com:9060");
-        }
+    let hep = HEP.non_empty(values);
+    if let Some(hep) = hep.filter(|hep| !matches!(host_port(&hep.value), Some((_, Some(_))))) {
+        check.error(hep, "expected HOST:PORT, e.g. homer.example.com:9060");
+    }
 
-        let rules = TraceRules {
-            peers: Sourced::values(&self.peers),
-            numbers: Sourced::values(&self.numbers),
-            keys: Vec::new(),
-            one_in: check.number(self.one_in.as_ref(), 0, u32::MAX.into(), 0),
-        };
-        if rules.is_empty()
-            && let Some(given) = hep.or(self.otlp.as_ref())
-        {
-            let text = "only traced calls are exported, and none are selected; set `peers`, \
+    let rules = TraceRules {
+        peers: Sourced::values(PEERS.given(values)),
+        numbers: Sourced::values(numbers),
+        keys: Vec::new(),
+        one_in: ONE_IN.value(check, values),
+    };
+    if rules.is_empty()
+        && let Some(given) = hep.or(OTLP.non_empty(values))
+    {
+        let text = "only traced calls are exported, and none are selected; set `peers`, \
                         `numbers` or `one_in` (1 traces all calls)";
-            check.warn(given, text);
-        }
+        check.warn(given, text);
+    }
 
-        let password_file = self.hep_password_file.as_ref();
-        if hep.is_none()
-            && let Some(given) = password_file
-        {
-            check.warn(given, "has no effect without `hep`");
-        }
-        if hep.is_none()
-            && let Some(given) = &self.hep_id
-        {
-            check.warn(given, "has no effect without `hep`");
-        }
+    let password_file = HEP_PASSWORD_FILE.non_empty(values);
+    if hep.is_none()
+        && let Some(given) = password_file
+    {
+        check.warn(given, "has no effect without `hep`");
+    }
+    if hep.is_none()
+        && let Some(given) = HEP_ID.given(values)
+    {
+        check.warn(given, "has no effect without `hep`");
+    }
 
-        let id = check.number(self.hep_id.as_ref(), 0, u32::MAX.into(), HEP_AGENT_ID);
-        let otlp = self.otlp.as_ref().and_then(|given| otlp_url(check, given));
-        let messages_mb: usize =
-            check.number(self.messages_mb.as_ref(), 0, BUDGET_MB_MAX, MESSAGES_MB);
-        let ends_mb: usize = check.number(self.ends_mb.as_ref(), 0, BUDGET_MB_MAX, ENDS_MB);
+    let id = HEP_ID.value(check, values);
+    let otlp = OTLP
+        .non_empty(values)
+        .and_then(|given| otlp_url(check, given));
+    let messages_mb: usize = MESSAGES_MB.value(check, values);
+    let ends_mb: usize = ENDS_MB.value(check, values);
 
-        TraceConfig {
-            rules,
-            budgets: [messages_mb << 20, ends_mb << 20],
-            hep: hep.map(|hep| (hep.value.clone(), id)),
-            hep_password_file: password_file.map(|given| PathBuf::from(&given.value)),
-            otlp,
-        }
+    TraceConfig {
+        rules,
+        budgets: [messages_mb << 20, ends_mb << 20],
+        hep: hep.map(|hep| (hep.value.clone(), id)),
+        hep_password_file: password_file.map(|given| PathBuf::from(&given.value)),
+        otlp,
     }
 }
 

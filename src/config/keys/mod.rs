@@ -15,6 +15,7 @@ use callring_runtime::config_reader::keys::{Key, Reload, Sharing};
 use serde_json::Value;
 
 use super::Config;
+use crate::trace;
 
 /// Stands for every `[app.NAME]`.
 const REMOTE_APP: &str = "app.NAME";
@@ -31,7 +32,7 @@ pub(super) const TABLES: &[Table] = &[
         .keys(&[replication::KEYS])
         .effective(replication::effective),
     Table::new("limits").keys(&[limits::KEYS]),
-    Table::new("trace").reload(Reload::Always),
+    Table::new("trace").keys(&[trace::config::KEYS]),
     Table::new("cdr").reload(Reload::UnlessEmbedded),
     Table::new("http").reload(Reload::Always),
     Table::new("admin"),
