@@ -3,11 +3,24 @@
 use std::path::{Path, PathBuf};
 
 use callring_proto::app::CdrSink;
-use callring_runtime::config_reader::{Section, Sourced, Validator};
+use callring_runtime::config_reader::Validator;
+use callring_runtime::config_reader::keys::{GivenValues, Key, Reload, Text, declare_keys};
 use callring_runtime::http::Url;
 
 /// The name of the file in the log directory. deploy/callring.logrotate rotates it.
 const DEFAULT_FILE: &str = "cdr.jsonl";
+
+declare_keys! {
+    pub(crate) table "cdr" with reload(Reload::UnlessEmbedded), listed_as_written();
+
+    /// The file to which this node appends the CDRs of the calls that end on it, one per line. Its
+    /// directory must exist. "" turns the file off. Default: `cdr.jsonl` in the directory
+    /// LOGS_DIRECTORY, which systemd sets. Without that variable, there is no file.
+    const FILE: Key<Text> = Key::text("file", None).example(r#""/var/log/callring/cdr.jsonl""#);
+
+    /// The URL to which each CDR is posted until it responds with 2xx. Default: none.
+    const URL: Key<Text> = Key::text("url", None).example(r#""https://billing.example.com/cdr""#);
+}
 
 /// `[cdr]`, validated.
 #[derive(Clone, Debug, Default)]
@@ -39,43 +52,24 @@ impl CdrConfig {
     }
 }
 
-/// `[cdr]` as written.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct RawCdr {
-    file: Option<Sourced<String>>,
-    url: Option<Sourced<String>>,
-}
+pub(crate) fn validate(
+    check: &mut Validator,
+    values: &GivenValues,
+    log_directory: Option<&Path>,
+) -> CdrConfig {
+    let url = URL.non_empty(values).and_then(|setting| {
+        let url = setting.value.parse::<Url>();
+        url.map_err(|reason| check.error(setting, reason)).ok()
+    });
+    let file = match FILE.given(values) {
+        Some(setting) if setting.value.is_empty() => None,
+        Some(setting) => Some(PathBuf::from(&setting.value)),
+        None => log_directory.map(|directory| directory.join(DEFAULT_FILE)),
+    };
 
-impl RawCdr {
-    pub(crate) fn read(mut cdr: Section<'_, '_>) -> Self {
-        let is_set = |setting: &Sourced<String>| !setting.value.is_empty();
-        let raw = Self {
-            file: cdr.string("file"),
-            url: cdr.string("url").filter(is_set),
-        };
-        cdr.finish();
-        raw
-    }
-
-    pub(crate) fn validate(
-        &self,
-        check: &mut Validator,
-        log_directory: Option<&Path>,
-    ) -> CdrConfig {
-        let url = self.url.as_ref().and_then(|setting| {
-            let url = setting.value.parse::<Url>();
-            url.map_err(|reason| check.error(setting, reason)).ok()
-        });
-        let file = match &self.file {
-            Some(setting) if setting.value.is_empty() => None,
-            Some(setting) => Some(PathBuf::from(&setting.value)),
-            None => log_directory.map(|directory| directory.join(DEFAULT_FILE)),
-        };
-
-        CdrConfig {
-            file,
-            url,
-            is_file_default: self.file.is_none(),
-        }
+    CdrConfig {
+        file,
+        url,
+        is_file_default: FILE.given(values).is_none(),
     }
 }

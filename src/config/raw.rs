@@ -20,9 +20,8 @@ use super::keys;
 use super::periodic::{RawTask, read_task};
 use super::raw_peer::{RawPeer, read_peer};
 use super::raw_route::{RawRoute, read_route};
-use crate::cdr::config::RawCdr;
 use crate::registrar::config::RawRegistrar;
-use crate::trace;
+use crate::{cdr, trace};
 
 /// A `[[sip.listener]]`, or one `--sip`.
 #[derive(Clone, Debug)]
@@ -56,7 +55,6 @@ impl RawListener {
 pub(crate) struct RawConfig {
     /// The values of the declared keys, except those of arrays of tables.
     pub(super) given: GivenValues,
-    pub(super) cdr: RawCdr,
     pub(super) http: Vec<RawHttp>,
     pub(crate) listeners: Vec<RawListener>,
     pub(super) store: RawStore,
@@ -127,7 +125,7 @@ impl RawConfig {
         }
         raw.given
             .read_table(trace::config::KEYS, top.table("trace"));
-        raw.cdr = top.table("cdr").map(RawCdr::read).unwrap_or_default();
+        raw.given.read_table(cdr::config::KEYS, top.table("cdr"));
         raw.http = top.tables("http").into_iter().map(RawHttp::read).collect();
 
         top.finish();

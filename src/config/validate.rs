@@ -21,7 +21,7 @@ use callring_webhooks::http_client_config::HttpConfig;
 use super::keys::{self, cluster, limits, node, replication};
 use super::raw::{RawConfig, RawListener};
 use super::{Cluster, Config, Env, placement};
-use crate::trace;
+use crate::{cdr, trace};
 
 /// The default port of the links between nodes.
 const CLUSTER_PORT: u16 = 7060;
@@ -84,7 +84,7 @@ pub(super) fn validate(
         zone: placement::short_name(check, "zone", node::ZONE.given(raw)),
         placement: placement::validate(check, raw),
         trace: trace::config::validate(check, &raw.given, &peer_names),
-        cdr: raw.cdr.validate(check, env.log_directory()),
+        cdr: cdr::config::validate(check, &raw.given, env.log_directory()),
         http,
         store: raw.store.validate(
             check,

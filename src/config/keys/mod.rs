@@ -15,7 +15,7 @@ use callring_runtime::config_reader::keys::{Key, Reload, Sharing};
 use serde_json::Value;
 
 use super::Config;
-use crate::trace;
+use crate::{cdr, trace};
 
 /// Stands for every `[app.NAME]`.
 const REMOTE_APP: &str = "app.NAME";
@@ -33,7 +33,7 @@ pub(super) const TABLES: &[Table] = &[
         .effective(replication::effective),
     Table::new("limits").keys(&[limits::KEYS]),
     Table::new("trace").keys(&[trace::config::KEYS]),
-    Table::new("cdr").reload(Reload::UnlessEmbedded),
+    Table::new("cdr").keys(&[cdr::config::KEYS]),
     Table::new("http").reload(Reload::Always),
     Table::new("admin"),
     Table::new("api"),
