@@ -8,7 +8,7 @@ use callring_media::engine::config::RawMedia;
 use callring_runtime::config_reader::keys::GivenValues;
 use callring_runtime::config_reader::toml_reader::Document;
 use callring_runtime::config_reader::{NOT_YET, Place, Problem, Problems, Section, Sourced};
-use callring_runtime::store::config::RawStore;
+use callring_runtime::store;
 use callring_webhooks::config::RawRemote;
 use callring_webhooks::http_client_config::RawHttp;
 
@@ -57,7 +57,6 @@ pub(crate) struct RawConfig {
     pub(super) given: GivenValues,
     pub(super) http: Vec<RawHttp>,
     pub(crate) listeners: Vec<RawListener>,
-    pub(super) store: RawStore,
     pub(super) certificates: Vec<RawCertificate>,
     pub(super) admin: RawAdmin,
     pub(super) api: RawAdmin,
@@ -192,7 +191,7 @@ impl RawConfig {
 
     fn read_replication(&mut self, mut replication: Section<'_, '_>) {
         self.given.read(keys::replication::KEYS, &mut replication);
-        self.store = RawStore::read(&mut replication);
+        self.given.read(store::config::KEYS, &mut replication);
         replication.finish();
     }
 

@@ -16,6 +16,7 @@ use callring_proto::cluster::view::Role;
 use callring_runtime::config_reader::address::{advertised, host_port, is_dns_label, listener};
 use callring_runtime::config_reader::{NOT_YET, Place, Problem, Problems, Sourced, Validator};
 use callring_runtime::node::{Scope, SipLimits, SipListener};
+use callring_runtime::store;
 use callring_webhooks::http_client_config::HttpConfig;
 
 use super::keys::{self, cluster, limits, node, replication};
@@ -86,8 +87,9 @@ pub(super) fn validate(
         trace: trace::config::validate(check, &raw.given, &peer_names),
         cdr: cdr::config::validate(check, &raw.given, env.log_directory()),
         http,
-        store: raw.store.validate(
+        store: store::config::validate(
             check,
+            &raw.given,
             replication::ACK.given(raw),
             has_pki,
             env.state_directory(),

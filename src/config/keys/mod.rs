@@ -12,6 +12,7 @@ pub(super) mod sip;
 
 use callring_runtime::config_reader::Setting;
 use callring_runtime::config_reader::keys::{Key, Reload, Sharing};
+use callring_runtime::store;
 use serde_json::Value;
 
 use super::Config;
@@ -29,7 +30,7 @@ pub(super) const TABLES: &[Table] = &[
         .keys(&[cluster::KEYS])
         .effective(cluster::effective),
     Table::new("replication")
-        .keys(&[replication::KEYS])
+        .keys(&[replication::KEYS, store::config::KEYS])
         .effective(replication::effective),
     Table::new("limits").keys(&[limits::KEYS]),
     Table::new("trace").keys(&[trace::config::KEYS]),

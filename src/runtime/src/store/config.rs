@@ -8,13 +8,42 @@ use callring_proto::sip::locator::SealKeys;
 #[cfg(feature = "redis")]
 use super::Redis;
 use super::{Disk, StoreOptions};
-use crate::config_reader::{Section, Sourced, Validator};
+use crate::config_reader::keys::{GivenValues, Key, Number, Text, Texts, declare_keys};
+use crate::config_reader::{Sourced, Validator};
 use crate::pki;
 
 const WAIT_S_MAX: u64 = 3_600;
 /// A standalone node keeps its store in this subdirectory of the state directory. It is thus not in
 /// the way if the node later joins a cluster.
 const STANDALONE_DIR: &str = "standalone";
+
+declare_keys! {
+    pub table "replication" with listed_as_written();
+
+    /// The directory of the store, from which calls and registrations are restored after all nodes
+    /// were down at once. "" turns the store off. Default: the directory CALLRING_STATE, or its
+    /// subdirectory `standalone` on a standalone node. Without that variable, there is no store.
+    const DISK: Key<Text> = Key::text("disk", None).example(r#""/var/lib/callring""#);
+
+    /// The URL of a Redis server to use as the store instead of `disk`, such as
+    /// `redis://127.0.0.1:6379`. Use `rediss://` for TLS. Default: none.
+    const REDIS: Key<Text> = Key::text("redis", None).example(r#""""#);
+
+    /// The URLs of Redis Sentinels, such as `["redis://10.0.0.7:26379"]`. The host in `redis` is
+    /// then the name of the master. Default: none.
+    const REDIS_SENTINELS: Key<Texts> = Key::texts("redis_sentinels");
+
+    /// A file whose first line is the Redis password. Default: none.
+    const REDIS_PASSWORD_FILE: Key<Text> = Key::text("redis_password_file", None).example(r#""""#);
+
+    /// A PEM file of the CAs to trust for `rediss://`. Default: the system's CAs.
+    const REDIS_CA: Key<Text> = Key::text("redis_ca", None).example(r#""""#);
+
+    /// The time that a starting member waits for its store, and then for the other members, in
+    /// seconds ({range}). Default: {default}.
+    const STORE_WAIT_S: Key<Number> =
+        Key::number("store_wait_s", 0..=WAIT_S_MAX, || StoreOptions::PATIENCE.as_secs());
+}
 
 /// The validated settings of the store, in which a member persists its calls and registrations.
 #[derive(Clone, Debug)]
@@ -70,23 +99,22 @@ impl RedisConfig {
     }
 }
 
-/// Returns a setting unless it is unset or empty.
-fn non_empty(setting: Option<&Sourced<String>>) -> Option<&Sourced<String>> {
-    setting.filter(|setting| !setting.value.is_empty())
-}
-
 #[cfg(feature = "redis")]
-fn redis(raw: &RawStore, url: &Sourced<String>, check: &mut Validator) -> Option<StoreLocation> {
-    for url in [url].into_iter().chain(&raw.redis_sentinels) {
+fn redis(
+    values: &GivenValues,
+    url: &Sourced<String>,
+    check: &mut Validator,
+) -> Option<StoreLocation> {
+    for url in [url].into_iter().chain(REDIS_SENTINELS.given(values)) {
         if let Err(reason) = Redis::new(&url.value, "") {
             check.error(url, reason);
         }
     }
 
-    let password_file = non_empty(raw.redis_password_file.as_ref());
-    let ca = non_empty(raw.redis_ca.as_ref());
+    let password_file = REDIS_PASSWORD_FILE.non_empty(values);
+    let ca = REDIS_CA.non_empty(values);
     let is_tls = |url: &str| url.starts_with("rediss://");
-    let sentinels = Sourced::values(&raw.redis_sentinels);
+    let sentinels = Sourced::values(REDIS_SENTINELS.given(values));
     let has_tls = is_tls(&url.value) || sentinels.iter().any(|sentinel| is_tls(sentinel));
     if !has_tls && let Some(ca) = ca {
         check.error(ca, "this setting needs a URL that begins with rediss://");
@@ -101,106 +129,81 @@ fn redis(raw: &RawStore, url: &Sourced<String>, check: &mut Validator) -> Option
 }
 
 #[cfg(not(feature = "redis"))]
-fn redis(_: &RawStore, url: &Sourced<String>, check: &mut Validator) -> Option<StoreLocation> {
+fn redis(_: &GivenValues, url: &Sourced<String>, check: &mut Validator) -> Option<StoreLocation> {
     check.error(url, "this program was built without the `redis` feature");
     None
 }
 
-/// The store's keys of `[replication]` as written.
-#[derive(Clone, Debug, Default)]
-pub struct RawStore {
-    disk: Option<Sourced<String>>,
-    redis: Option<Sourced<String>>,
-    redis_sentinels: Vec<Sourced<String>>,
-    redis_password_file: Option<Sourced<String>>,
-    redis_ca: Option<Sourced<String>>,
-    store_wait_s: Option<Sourced<u64>>,
-}
+/// Validates the settings, and returns the store if the node has one. `ack` is the setting of
+/// that name, and `has_pki` is whether `cluster.pki` is set.
+pub fn validate(
+    check: &mut Validator,
+    values: &GivenValues,
+    ack: Option<&Sourced<String>>,
+    has_pki: bool,
+    state_dir: Option<&Path>,
+) -> Option<StoreConfig> {
+    let disk_ack = ack.filter(|ack| ack.value == "disk");
+    let disk = DISK.non_empty(values);
+    let url = REDIS.non_empty(values);
 
-impl RawStore {
-    /// Reads the store's keys from the `[replication]` table.
-    pub fn read(replication: &mut Section<'_, '_>) -> Self {
-        Self {
-            disk: replication.string("disk"),
-            redis: replication.string("redis"),
-            redis_sentinels: replication.strings("redis_sentinels"),
-            redis_password_file: replication.string("redis_password_file"),
-            redis_ca: replication.string("redis_ca"),
-            store_wait_s: replication.number("store_wait_s"),
+    if url.is_none() {
+        let redis_settings = REDIS_PASSWORD_FILE
+            .given(values)
+            .into_iter()
+            .chain(REDIS_CA.given(values))
+            .chain(REDIS_SENTINELS.given(values));
+        for unused in redis_settings.filter(|setting| !setting.value.is_empty()) {
+            check.error(unused, "this setting has no effect without `redis`");
         }
     }
 
-    /// Validates the settings, and returns the store if the node has one. `ack` is the setting of
-    /// that name, and `has_pki` is whether `cluster.pki` is set.
-    pub fn validate(
-        &self,
-        check: &mut Validator,
-        ack: Option<&Sourced<String>>,
-        has_pki: bool,
-        state_dir: Option<&Path>,
-    ) -> Option<StoreConfig> {
-        let disk_ack = ack.filter(|ack| ack.value == "disk");
-        let disk = non_empty(self.disk.as_ref());
-        let url = non_empty(self.redis.as_ref());
-
-        if url.is_none() {
-            let redis_settings = self
-                .redis_password_file
-                .iter()
-                .chain(&self.redis_ca)
-                .chain(&self.redis_sentinels);
-            for unused in redis_settings.filter(|setting| !setting.value.is_empty()) {
-                check.error(unused, "this setting has no effect without `redis`");
-            }
-        }
-
-        let location = match (disk, url) {
-            (Some(dir), None) => StoreLocation::Disk(dir.value.clone().into()),
-            (None, Some(url)) => {
-                if !has_pki {
-                    let reason = "a store in Redis needs cluster.pki; a standalone node keeps its \
+    let location = match (disk, url) {
+        (Some(dir), None) => StoreLocation::Disk(dir.value.clone().into()),
+        (None, Some(url)) => {
+            if !has_pki {
+                let reason = "a store in Redis needs cluster.pki; a standalone node keeps its \
                                   keys in the directory of its store, so use `disk`";
-                    check.error(url, reason);
-                }
-                redis(self, url, check)?
+                check.error(url, reason);
             }
-            (Some(_), Some(url)) => {
-                let text = "a node has only one store; set either `disk` or `redis`, not both";
-                check.error(url, text);
+            redis(values, url, check)?
+        }
+        (Some(_), Some(url)) => {
+            let text = "a node has only one store; set either `disk` or `redis`, not both";
+            check.error(url, text);
+            return None;
+        }
+        // An empty `disk` turns the default off.
+        (None, None) => match state_dir.filter(|_| DISK.given(values).is_none()) {
+            Some(dir) if has_pki => StoreLocation::Disk(dir.into()),
+            Some(dir) => StoreLocation::Disk(dir.join(STANDALONE_DIR)),
+            None => {
+                check.error(disk_ack?, "\"disk\" needs a store; set `disk` or `redis`");
                 return None;
             }
-            // An empty `disk` turns the default off.
-            (None, None) => match state_dir.filter(|_| self.disk.is_none()) {
-                Some(dir) if has_pki => StoreLocation::Disk(dir.into()),
-                Some(dir) => StoreLocation::Disk(dir.join(STANDALONE_DIR)),
-                None => {
-                    check.error(disk_ack?, "\"disk\" needs a store; set `disk` or `redis`");
-                    return None;
-                }
-            },
-        };
+        },
+    };
 
-        let seconds = self.store_wait_s.as_ref();
-        if let Some(wrong) = seconds.filter(|seconds| seconds.value > WAIT_S_MAX) {
-            check.error(wrong, format!("expected 0 to {WAIT_S_MAX}"));
-        }
-
-        // A standalone node has no members to wait for.
-        let default_timeout = if has_pki {
-            StoreOptions::PATIENCE
-        } else {
-            Duration::ZERO
-        };
-
-        Some(StoreConfig {
-            location,
-            synchronous: disk_ack.is_some(),
-            recovery_timeout: seconds.map_or(default_timeout, |seconds| {
-                Duration::from_secs(seconds.value)
-            }),
-            is_default: disk.is_none() && url.is_none(),
-        })
+    let seconds = STORE_WAIT_S.given(values);
+    if let Some(wrong) = seconds.filter(|seconds| seconds.value > WAIT_S_MAX) {
+        check.error(wrong, format!("expected 0 to {WAIT_S_MAX}"));
     }
+
+    // A standalone node has no members to wait for.
+    let default_timeout = if has_pki {
+        StoreOptions::PATIENCE
+    } else {
+        Duration::ZERO
+    };
+
+    Some(StoreConfig {
+        location,
+        synchronous: disk_ack.is_some(),
+        recovery_timeout: seconds.map_or(default_timeout, |seconds| {
+            Duration::from_secs(seconds.value)
+        }),
+        is_default: disk.is_none() && url.is_none(),
+    })
 }
 
 impl StoreConfig {
