@@ -6,16 +6,68 @@ use std::path::PathBuf;
 use callring_proto::app::{RegistrarUrls, RegistrationLimits, Users};
 use callring_proto::base::limits::CONTACTS_MAX;
 use callring_runtime::config_reader::address::is_host;
+use callring_runtime::config_reader::keys::{
+    Choice, Custom, GivenValues, Key, Number, Reload, Sharing, Text, Texts, declare_keys,
+};
 use callring_runtime::config_reader::{self, Section, Sourced, Validator, in_range};
 use callring_runtime::pki::{self, PkiError};
 use callring_runtime::util::text_file::USERS_MAX;
 
 /// The longest registration: one day.
 const EXPIRES_S_MAX: u64 = 86_400;
-/// `over`: whether a contact beyond the limit replaces the oldest one.
-const OVER_CHOICES: [(&str, bool); 2] = [("replace", true), ("refuse", false)];
 
 const NO_USERS: &str = "no users are configured; set users = \"FILE\" or `url` in [registrar]";
+
+declare_keys! {
+    pub(crate) table "registrar" with reload(Reload::RestartWithRules), listed_as_written();
+
+    /// The SIP domains of the users, which are also the digest realms. If the From header names
+    /// none of them, the challenge uses the first. Required with `users` or `url`.
+    const DOMAINS: Key<Texts> = Key::texts("domains").shared().example(r#"["example.com"]"#);
+
+    /// A file (mode 0600) with one `user:realm:HA1` line per password, as written by `htdigest -c
+    /// FILE example.com alice`. That command uses MD5. An HA1 of 64 hex digits is SHA-256; use it
+    /// only if all of the user's phones support it. Every member needs the same users. The node
+    /// reloads the file when it changes. Default: none.
+    const USERS: Key<Text> =
+        Key::text("users", None).sharing(Sharing::Presence).example(r#""/etc/callring/users""#);
+
+    /// The registration intervals, in seconds (each 1 to 86400). A REGISTER that requests less than
+    /// `min` gets 423, one that requests no interval gets `default`, and none gets more than `max`.
+    /// `nat` is the maximum for a UDP endpoint behind NAT, so that its refreshes keep the NAT
+    /// binding open. Default: the values shown.
+    const EXPIRES_S: Key<Custom> = Key::custom("expires_s")
+        .shared()
+        .example("{ min = 60, default = 600, max = 7200, nat = 60 }");
+
+    /// The maximum number of bindings per user ({range}). Default: {default}.
+    const CONTACTS: Key<Number> = Key::number("contacts", 1..=CONTACTS_MAX as u64, || {
+        RegistrationLimits::default().contacts as u64
+    })
+    .shared();
+
+    /// The handling of a new binding beyond `contacts`. "replace" removes the binding that expires
+    /// first, and "refuse" rejects the REGISTER with 403. Default: {default}.
+    const OVER: Key<Choice<bool>> =
+        Key::choice("over", &[("replace", true), ("refuse", false)], "replace").shared();
+
+    /// A webhook that looks up users who are not in the file. The node calls it for each request
+    /// that carries such a user's credentials. Default: none.
+    const URL: Key<Text> = Key::text("url", None)
+        .sharing(Sharing::Presence)
+        .example(r#""http://127.0.0.1:9000/user""#);
+
+    /// A webhook that the node calls to wake a phone with a push notification (RFC 8599). Default:
+    /// none.
+    const PUSH_URL: Key<Text> = Key::text("push_url", None)
+        .sharing(Sharing::Presence)
+        .example(r#""http://127.0.0.1:9000/push""#);
+
+    /// A webhook that the node calls when a user's bindings change. Default: none.
+    const EVENTS_URL: Key<Text> = Key::text("events_url", None)
+        .sharing(Sharing::Presence)
+        .example(r#""http://127.0.0.1:9000/registrations""#);
+}
 
 /// The source of users and their passwords, and the registrar's settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,14 +142,8 @@ impl UsersFile {
 /// `[registrar]` as written.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RawRegistrar {
-    domains: Vec<Sourced<String>>,
-    users: Option<Sourced<String>>,
-    url: Option<Sourced<String>>,
-    push_url: Option<Sourced<String>>,
-    events_url: Option<Sourced<String>>,
+    values: GivenValues,
     expires_s: RawExpires,
-    contacts: Option<Sourced<u64>>,
-    over: Option<Sourced<String>>,
 }
 
 /// `expires_s` as written.
@@ -130,22 +176,19 @@ pub(crate) struct PeerUser<'a> {
     pub(crate) registered: Option<&'a Sourced<bool>>,
 }
 
+impl AsRef<GivenValues> for RawRegistrar {
+    fn as_ref(&self) -> &GivenValues {
+        &self.values
+    }
+}
+
 impl RawRegistrar {
     pub(crate) fn read(mut table: Section<'_, '_>) -> Self {
-        let raw = Self {
-            domains: table.strings("domains"),
-            users: table.string("users"),
-            expires_s: table
-                .table("expires_s")
-                .map(RawExpires::read)
-                .unwrap_or_default(),
-            contacts: table.number("contacts"),
-            over: table.string("over"),
-            url: table.string("url"),
-            push_url: table.string("push_url"),
-            events_url: table.string("events_url"),
-        };
-
+        let mut raw = Self::default();
+        raw.values.read(KEYS, &mut table);
+        if let Some(expires_s) = table.table(EXPIRES_S.name) {
+            raw.expires_s = RawExpires::read(expires_s);
+        }
         table.finish();
         raw
     }
@@ -157,7 +200,7 @@ impl RawRegistrar {
         check: &mut Validator,
         peers: impl Iterator<Item = PeerUser<'a>>,
     ) -> Option<UsersFile> {
-        for domain in &self.domains {
+        for domain in DOMAINS.given(self) {
             if !is_host(&domain.value) {
                 let shown = domain.value.escape_debug();
                 let text = format!("\"{shown}\" is not a valid domain, e.g. example.com");
@@ -165,8 +208,8 @@ impl RawRegistrar {
             }
         }
 
-        let users = self.users.as_ref().or(self.url.as_ref());
-        if self.domains.is_empty()
+        let users = USERS.given(self).or(URL.given(self));
+        if DOMAINS.given(self).is_empty()
             && let Some(users) = users
         {
             let text = "users need a domain (the digest realm); set `domains`, e.g. domains = \
@@ -182,16 +225,16 @@ impl RawRegistrar {
             if users.is_none() {
                 reject_peer_user(check, peer);
             }
-            check_user_domain(check, peer.user, &self.domains);
+            check_user_domain(check, peer.user, DOMAINS.given(self));
         }
 
         users.map(|_| UsersFile {
-            domains: Sourced::values(&self.domains),
-            path: self.users.as_ref().map(|path| path.value.clone().into()),
+            domains: Sourced::values(DOMAINS.given(self)),
+            path: USERS.path(self),
             urls: RegistrarUrls {
-                users: config_reader::url(self.url.as_ref(), &mut check.problems),
-                push: config_reader::url(self.push_url.as_ref(), &mut check.problems),
-                events: config_reader::url(self.events_url.as_ref(), &mut check.problems),
+                users: config_reader::url(URL.given(self), &mut check.problems),
+                push: config_reader::url(PUSH_URL.given(self), &mut check.problems),
+                events: config_reader::url(EVENTS_URL.given(self), &mut check.problems),
             },
             rules: self.rules(check),
         })
@@ -200,7 +243,12 @@ impl RawRegistrar {
     /// Warns of the keys that apply only to callring's own users, in a table that has none.
     fn warn_of_unused_keys(&self, check: &mut Validator) {
         let text = "has no effect without `users` or `url`";
-        for given in self.domains.first().into_iter().chain(&self.over) {
+        for given in DOMAINS
+            .given(self)
+            .first()
+            .into_iter()
+            .chain(OVER.given(self))
+        {
             check.warn(given, text);
         }
 
@@ -211,7 +259,7 @@ impl RawRegistrar {
             nat,
         } = &self.expires_s;
         let first_expiry = [min, default, max, nat].into_iter().flatten().next();
-        for given in first_expiry.into_iter().chain(&self.contacts) {
+        for given in first_expiry.into_iter().chain(CONTACTS.given(self)) {
             check.warn(given, text);
         }
     }
@@ -220,12 +268,12 @@ impl RawRegistrar {
     /// to phones that register at a PBX through callring, so they are an error unless `has_pbx` is
     /// true.
     pub(crate) fn urls_without_users(&self, check: &mut Validator, has_pbx: bool) -> RegistrarUrls {
-        if self.users.is_some() || self.url.is_some() {
+        if USERS.given(self).is_some() || URL.given(self).is_some() {
             return RegistrarUrls::default();
         }
 
-        let push = self.push_url.as_ref();
-        let events = self.events_url.as_ref();
+        let push = PUSH_URL.given(self);
+        let events = EVENTS_URL.given(self);
         if !has_pbx {
             for given in [push, events].into_iter().flatten() {
                 check.error(given, NO_USERS);
@@ -265,14 +313,9 @@ impl RawRegistrar {
             check.error(given, text);
         }
 
-        let contacts = in_range(
-            self.contacts.as_ref(),
-            CONTACTS_MAX as u64,
-            &mut check.problems,
-        );
         RegistrationLimits {
-            contacts: contacts.map_or(defaults.contacts, |count| count as usize),
-            replaces: check.choice(self.over.as_ref(), &OVER_CHOICES, defaults.replaces),
+            contacts: CONTACTS.value(check, self),
+            replaces: OVER.value(check, self),
             ..rules
         }
     }

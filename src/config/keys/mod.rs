@@ -16,7 +16,7 @@ use callring_runtime::store;
 use serde_json::Value;
 
 use super::Config;
-use crate::{cdr, trace};
+use crate::{cdr, registrar, trace};
 
 /// Stands for every `[app.NAME]`.
 const REMOTE_APP: &str = "app.NAME";
@@ -49,13 +49,7 @@ pub(super) const TABLES: &[Table] = &[
             "recordings" | "storage" | "twiml_url" | "stream" | "conference" => Sharing::Presence,
             _ => Sharing::Local,
         }),
-    Table::new("registrar")
-        .reload(Reload::RestartWithRules)
-        .sharing(|key| match key {
-            "domains" | "expires_s" | "contacts" | "over" => Sharing::Value,
-            "users" | "url" | "push_url" | "events_url" => Sharing::Presence,
-            _ => Sharing::Local,
-        }),
+    Table::new("registrar").keys(&[registrar::config::KEYS]),
     Table::new("peer")
         .reload(Reload::Rule)
         .sharing(|key| match key {
