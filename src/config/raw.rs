@@ -10,7 +10,7 @@ use callring_runtime::config_reader::toml_reader::Document;
 use callring_runtime::config_reader::{NOT_YET, Place, Problem, Problems, Section, Sourced};
 use callring_runtime::store;
 use callring_webhooks::config::RawRemote;
-use callring_webhooks::http_client_config::RawHttp;
+use callring_webhooks::http_client_config;
 
 use super::admin::RawAdmin;
 use super::certificates::RawCertificate;
@@ -55,7 +55,7 @@ impl RawListener {
 pub(crate) struct RawConfig {
     /// The values of the declared keys, except those of arrays of tables.
     pub(super) given: GivenValues,
-    pub(super) http: Vec<RawHttp>,
+    pub(super) http: Vec<Sourced<GivenValues>>,
     pub(crate) listeners: Vec<RawListener>,
     pub(super) certificates: Vec<RawCertificate>,
     pub(super) admin: RawAdmin,
@@ -125,7 +125,7 @@ impl RawConfig {
         raw.given
             .read_table(trace::config::KEYS, top.table("trace"));
         raw.given.read_table(cdr::config::KEYS, top.table("cdr"));
-        raw.http = top.tables("http").into_iter().map(RawHttp::read).collect();
+        raw.http = GivenValues::of_each(http_client_config::KEYS, top.tables("http"));
 
         top.finish();
         Ok((raw, document.into_problems()))

@@ -13,6 +13,7 @@ pub(super) mod sip;
 use callring_runtime::config_reader::Setting;
 use callring_runtime::config_reader::keys::{Key, Reload, Sharing};
 use callring_runtime::store;
+use callring_webhooks::http_client_config;
 use serde_json::Value;
 
 use super::Config;
@@ -35,7 +36,7 @@ pub(super) const TABLES: &[Table] = &[
     Table::new("limits").keys(&[limits::KEYS]),
     Table::new("trace").keys(&[trace::config::KEYS]),
     Table::new("cdr").keys(&[cdr::config::KEYS]),
-    Table::new("http").reload(Reload::Always),
+    Table::new("http").keys(&[http_client_config::KEYS]),
     Table::new("admin"),
     Table::new("api"),
     Table::new("app")

@@ -3,7 +3,8 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use callring_runtime::config_reader::{Place, Problem, Section, Sourced, Validator};
+use callring_runtime::config_reader::keys::{GivenValues, Key, Reload, Text, declare_keys};
+use callring_runtime::config_reader::{Sourced, Validator};
 use callring_runtime::http::{HttpSettings, ProxyRule, Url, UrlSettings, tls_config_trusting};
 use callring_runtime::pki;
 use callring_runtime::util::text_file::{PEM_MAX, read_bytes};
@@ -18,6 +19,22 @@ const AUTHORIZATION_BYTES_MAX: usize = 8_192;
 const HTTP_PROXY: &[&str] = &["http_proxy"];
 const HTTPS_PROXY: &[&str] = &["https_proxy", "HTTPS_PROXY"];
 const NO_PROXY: &[&str] = &["no_proxy", "NO_PROXY"];
+
+declare_keys! {
+    pub table "http" with reload(Reload::Always), listed_as_written();
+
+    /// The start of the URLs that the table applies to: scheme, host, port and whole path segments.
+    /// If several tables match, the longest one that has a key supplies it. Required.
+    const URL: Key<Text> = Key::text("url", None).example(r#""https://billing.example.com/""#);
+
+    /// A file (mode 0600) with the value of the Authorization header, such as `Bearer TOKEN`.
+    /// Default: none.
+    const AUTHORIZATION_FILE: Key<Text> =
+        Key::text("authorization_file", None).example(r#""/etc/callring/billing.authorization""#);
+
+    /// A PEM file of the CAs to trust. Default: `ca` of the application, or else the system's CAs.
+    const CA: Key<Text> = Key::text("ca", None).example(r#""/etc/callring/billing-ca.pem""#);
+}
 
 /// Returns whether an environment variable configures proxies.
 pub fn is_proxy_variable(name: &str) -> bool {
@@ -42,41 +59,24 @@ struct UrlConfig {
     ca: Option<PathBuf>,
 }
 
-/// One `[[http]]` as written.
-#[derive(Clone, Debug)]
-pub struct RawHttp {
-    place: Place,
-    url: Option<Sourced<String>>,
-    authorization_file: Option<Sourced<String>>,
-    ca: Option<Sourced<String>>,
-}
-
-impl RawHttp {
-    pub fn read(mut table: Section<'_, '_>) -> Self {
-        let raw = Self {
-            place: table.place(),
-            url: table.string("url"),
-            authorization_file: table.string("authorization_file"),
-            ca: table.string("ca"),
-        };
-        table.finish();
-        raw
-    }
-
-    fn validate(&self, check: &mut Validator, earlier: &[UrlConfig]) -> Option<UrlConfig> {
-        let Some(given) = &self.url else {
-            check.problems.push(Problem {
-                place: self.place.clone(),
-                text: "`url` is missing, e.g. url = \"https://billing.example.com/\"".into(),
-            });
+impl UrlConfig {
+    fn validate(
+        check: &mut Validator,
+        table: &Sourced<GivenValues>,
+        earlier: &[Self],
+    ) -> Option<Self> {
+        let authorization_file = AUTHORIZATION_FILE.path(table);
+        let ca = CA.given(table);
+        let Some(given) = URL.given(table) else {
+            let text = "`url` is missing, e.g. url = \"https://billing.example.com/\"";
+            check.error(table, text);
             return None;
         };
 
         let url = Url::of_websocket(&given.value).unwrap_or_else(|| given.value.parse());
         let url = url.map_err(|reason| check.error(given, reason)).ok()?;
 
-        let is_same =
-            |other: &UrlConfig| url.starts_with(&other.url) && other.url.starts_with(&url);
+        let is_same = |other: &Self| url.starts_with(&other.url) && other.url.starts_with(&url);
         if given.value.contains(['?', '#']) {
             check.error(given, "expected the start of a URL, without a query");
         } else if earlier.iter().any(is_same) {
@@ -84,25 +84,24 @@ impl RawHttp {
         } else if earlier.len() == TABLES_MAX {
             let text = format!("too many [[http]] tables; the limit is {TABLES_MAX}");
             check.error(given, text);
-        } else if self.authorization_file.is_none() && self.ca.is_none() {
+        } else if authorization_file.is_none() && ca.is_none() {
             check.warn(given, "has no effect without `authorization_file` or `ca`");
         }
 
-        if let Some(ca) = &self.ca
+        if let Some(ca) = ca
             && !url.is_secure()
         {
             check.error(ca, "applies only to an https:// URL");
         }
-        if self.authorization_file.is_some() && !url.is_secure() && url.allowed(false).is_err() {
+        if authorization_file.is_some() && !url.is_secure() && url.allowed(false).is_err() {
             let text = "the Authorization header is sent unencrypted; use https://";
             check.warn(given, text);
         }
 
-        let path = |given: &Option<Sourced<String>>| Some(PathBuf::from(&given.as_ref()?.value));
-        Some(UrlConfig {
+        Some(Self {
             url,
-            authorization_file: path(&self.authorization_file),
-            ca: path(&self.ca),
+            authorization_file,
+            ca: CA.path(table),
         })
     }
 }
@@ -111,15 +110,15 @@ impl HttpConfig {
     /// Validates the tables and the proxy `variables`.
     pub fn validate(
         check: &mut Validator,
-        raw: &[RawHttp],
+        tables: &[Sourced<GivenValues>],
         variables: &[(String, String)],
     ) -> Self {
         let mut config = Self {
             tables: Vec::new(),
             variables: variables.to_vec(),
         };
-        for table in raw {
-            let table = table.validate(check, &config.tables);
+        for table in tables {
+            let table = UrlConfig::validate(check, table, &config.tables);
             config.tables.extend(table);
         }
 
