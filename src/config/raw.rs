@@ -4,7 +4,7 @@
 //! error can name its origin. A `Section` notes each key that is read from it, and its `finish`
 //! reports the remaining ones as unknown.
 
-use callring_media::engine::config::RawMedia;
+use callring_media::engine;
 use callring_runtime::config_reader::keys::GivenValues;
 use callring_runtime::config_reader::toml_reader::Document;
 use callring_runtime::config_reader::{NOT_YET, Place, Problem, Problems, Section, Sourced};
@@ -68,7 +68,7 @@ pub(crate) struct RawConfig {
     pub(super) peers: Vec<RawPeer>,
     pub(super) routes: Vec<RawRoute>,
     pub(super) tasks: Vec<RawTask>,
-    pub(super) media: Vec<RawMedia>,
+    pub(super) media: Vec<Sourced<GivenValues>>,
 }
 
 impl AsRef<GivenValues> for RawConfig {
@@ -112,11 +112,7 @@ impl RawConfig {
             .unwrap_or_default();
         raw.peers = top.tables("peer").into_iter().map(read_peer).collect();
         raw.routes = top.tables("route").into_iter().map(read_route).collect();
-        raw.media = top
-            .tables("media")
-            .into_iter()
-            .map(callring_media::engine::config::read)
-            .collect();
+        raw.media = GivenValues::of_each(engine::config::KEYS, top.tables("media"));
         raw.tasks = top.tables("task").into_iter().map(read_task).collect();
 
         if let Some(limits) = top.table("limits") {

@@ -10,6 +10,7 @@ pub(super) mod node;
 pub(super) mod replication;
 pub(super) mod sip;
 
+use callring_media::engine;
 use callring_runtime::config_reader::Setting;
 use callring_runtime::config_reader::keys::{Key, Reload, Sharing};
 use callring_runtime::store;
@@ -62,12 +63,7 @@ pub(super) const TABLES: &[Table] = &[
         .reload(Reload::Rule)
         .sharing(|_| Sharing::Value),
     Table::new("task").sharing(|_| Sharing::Value),
-    Table::new("media")
-        .reload(Reload::RestartWithRules)
-        .sharing(|key| match key {
-            "ng" | "dscp" => Sharing::Value,
-            _ => Sharing::Local,
-        }),
+    Table::new("media").keys(&[engine::config::KEYS]),
 ];
 
 /// A table, or an array of tables, of the configuration file.

@@ -4,45 +4,45 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use callring_runtime::config_reader::address::host_port;
-use callring_runtime::config_reader::{Place, Problem, Section, Sourced, Validator};
-use callring_runtime::util::Dscp;
+use callring_runtime::config_reader::keys::{
+    CodePoint, GivenValues, Key, Number, Reload, Text, declare_keys,
+};
+use callring_runtime::config_reader::{Sourced, Validator};
 
 use super::EngineConfig;
 
-/// A `[[media]]` as written.
-#[derive(Clone, Debug)]
-pub struct RawMedia {
-    place: Place,
-    ng: Option<Sourced<String>>,
-    ng_tcp: Option<Sourced<String>>,
-    dead_ms: Option<Sourced<u64>>,
-    sweep_s: Option<Sourced<u64>>,
-    recording_dir: Option<Sourced<String>>,
-    dscp: Option<Sourced<Dscp>>,
+declare_keys! {
+    pub table "media" with reload(Reload::RestartWithRules), listed_as_written();
+
+    /// The HOST:PORT of rtpengine's `--listen-ng`, to which the node sends commands. Required.
+    const NG: Key<Text> = Key::text("ng", None).shared().example(r#""10.0.0.5:2223""#);
+
+    /// The HOST:PORT of rtpengine's `--listen-tcp-ng`, from which the node receives DTMF. Required.
+    const NG_TCP: Key<Text> = Key::text("ng_tcp", None).example(r#""10.0.0.5:2224""#);
+
+    /// The time in which the server must miss three pings to be declared down, in milliseconds
+    /// ({range}). Default: {default}.
+    const DEAD_MS: Key<Number> = Key::number("dead_ms", 150..=60_000, || 600);
+
+    /// The interval between scans that delete orphaned sessions from the server, in seconds
+    /// ({range}). Default: {default}.
+    const SWEEP_S: Key<Number> = Key::number("sweep_s", 1..=3_600, || 60);
+
+    /// The path at which this member can access rtpengine's `--recording-dir`. Default: the same
+    /// path as on the server.
+    const RECORDING_DIR: Key<Text> =
+        Key::text("recording_dir", None).example(r#""/var/spool/rtpengine""#);
+
+    /// The DSCP of the RTP packets that the server sends, written like `dscp` in `[sip]`. Audio
+    /// usually gets "ef". Default: rtpengine's `--tos`.
+    const DSCP: Key<CodePoint> = Key::dscp("dscp").shared().example(r#""ef""#);
 }
 
-pub fn read(mut media: Section<'_, '_>) -> RawMedia {
-    let raw = RawMedia {
-        place: media.place(),
-        ng: media.string("ng"),
-        ng_tcp: media.string("ng_tcp"),
-        dead_ms: media.number("dead_ms"),
-        sweep_s: media.number("sweep_s"),
-        recording_dir: media.string("recording_dir"),
-        dscp: media.parsed("dscp"),
-    };
-    media.finish();
-    raw
-}
-
-pub fn validate(check: &mut Validator, tables: &[RawMedia]) -> Vec<EngineConfig> {
+pub fn validate(check: &mut Validator, tables: &[Sourced<GivenValues>]) -> Vec<EngineConfig> {
     let mut engines: Vec<EngineConfig> = Vec::new();
-    for raw in tables {
-        let (Some(given), Some(tcp)) = (&raw.ng, &raw.ng_tcp) else {
-            check.problems.push(Problem {
-                place: raw.place.clone(),
-                text: "a media server needs `ng` and `ng_tcp`".to_owned(),
-            });
+    for table in tables {
+        let (Some(given), Some(tcp)) = (NG.given(table), NG_TCP.given(table)) else {
+            check.error(table, "a media server needs `ng` and `ng_tcp`");
             continue;
         };
 
@@ -68,11 +68,10 @@ pub fn validate(check: &mut Validator, tables: &[RawMedia]) -> Vec<EngineConfig>
             ng_host,
             ng_tcp,
             ng_tcp_host,
-            // The numbers are the minimum, the maximum and the default.
-            dead: Duration::from_millis(check.number(raw.dead_ms.as_ref(), 150, 60_000, 600)),
-            sweep: Duration::from_secs(check.number(raw.sweep_s.as_ref(), 1, 3_600, 60)),
-            recording_dir: raw.recording_dir.as_ref().map(|dir| (&dir.value).into()),
-            dscp: raw.dscp.as_ref().map(|dscp| dscp.value),
+            dead: Duration::from_millis(DEAD_MS.value(check, table)),
+            sweep: Duration::from_secs(SWEEP_S.value(check, table)),
+            recording_dir: RECORDING_DIR.path(table),
+            dscp: DSCP.value(table),
         });
     }
     engines
