@@ -65,7 +65,7 @@ pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListene
             .registrar
             .urls_without_users(check, routing::has_pbx(&routing)),
         routing,
-        tasks: periodic::validate(&raw.tasks, &mut check.problems),
+        tasks: periodic::validate(check, &raw.tasks),
         media: callring_media::engine::config::validate(check, &raw.media),
         session_expires: session_expires(check, raw),
         flow_wait: Duration::from_secs(sip::FLOW_WAIT_S.value(check, raw)),

@@ -5,22 +5,31 @@ use std::time::Duration;
 use callring_proto::app::{Apps, Task};
 use callring_proto::base::task::Periodic;
 use callring_runtime::config_reader::address::is_dns_label;
-use callring_runtime::config_reader::{Place, Problem, Section, Sourced, in_range, url};
+use callring_runtime::config_reader::keys::{
+    GivenValues, Key, NoDefault, Number, Text, declare_keys,
+};
+use callring_runtime::config_reader::{Sourced, Validator, url};
 
 /// The maximum number of tasks. A shard checks each of its tasks once a second.
 const TASKS_MAX: usize = 256;
-/// The default time limit for the response.
-const TIMEOUT_S: u32 = 30;
-const TIMEOUT_S_MAX: u64 = 3_600;
 
-/// A `[[task]]` as written.
-#[derive(Clone, Debug)]
-pub(super) struct RawTask {
-    place: Place,
-    name: Option<Sourced<String>>,
-    every_s: Option<Sourced<u64>>,
-    url: Option<Sourced<String>>,
-    timeout_s: Option<Sourced<u64>>,
+declare_keys! {
+    pub(super) table "task" with shared(), listed_as_written();
+
+    /// The task's unique name (1 to 63 letters, digits and hyphens, with no hyphen at either end).
+    /// Required.
+    const NAME: Key<Text> = Key::text("name", None).example(r#""billing""#);
+
+    /// The interval between the starts of two runs, in seconds ({range}). Required.
+    const EVERY_S: Key<Number<NoDefault>> =
+        Key::optional_number("every_s", 1..=Periodic::EVERY_MAX.as_secs()).example("60");
+
+    /// The webhook (HTTP or HTTPS) to which each run posts `name`, `series`, `epoch` and `number`
+    /// as JSON. Required.
+    const URL: Key<Text> = Key::text("url", None).example(r#""http://127.0.0.1:9000/billing""#);
+
+    /// The timeout of the webhook, in seconds ({range}). Default: {default}.
+    const TIMEOUT_S: Key<Number> = Key::number("timeout_s", 1..=3_600, || 30);
 }
 
 /// A `[[task]]`, validated.
@@ -47,52 +56,34 @@ impl TaskConfig {
     }
 }
 
-pub(super) fn read_task(mut task: Section<'_, '_>) -> RawTask {
-    let raw = RawTask {
-        place: task.place(),
-        name: task.string("name"),
-        every_s: task.number("every_s"),
-        url: task.string("url"),
-        timeout_s: task.number("timeout_s"),
-    };
-
-    task.finish();
-    raw
-}
-
-pub(super) fn validate(raw_tasks: &[RawTask], problems: &mut Vec<Problem>) -> Vec<TaskConfig> {
+pub(super) fn validate(check: &mut Validator, tables: &[Sourced<GivenValues>]) -> Vec<TaskConfig> {
     let mut tasks: Vec<TaskConfig> = Vec::new();
-    for raw in raw_tasks {
-        let every = in_range(
-            raw.every_s.as_ref(),
-            Periodic::EVERY_MAX.as_secs(),
-            problems,
-        );
-        let timeout = in_range(raw.timeout_s.as_ref(), TIMEOUT_S_MAX, problems);
-        let url = url(raw.url.as_ref(), problems);
-        let (Some(name), Some(every), Some(url)) = (&raw.name, every, url) else {
-            problems.push(Problem {
-                place: raw.place.clone(),
-                text: "a task needs `name`, `every_s` and `url`".to_owned(),
-            });
+    for table in tables {
+        let every = EVERY_S
+            .value_if_given(check, table)
+            .map(Duration::from_secs);
+        let timeout = Duration::from_secs(TIMEOUT_S.value(check, table));
+        let url = url(URL.given(table), &mut check.problems);
+        let (Some(name), Some(every), Some(url)) = (NAME.given(table), every, url) else {
+            check.error(table, "a task needs `name`, `every_s` and `url`");
             continue;
         };
 
         if !is_dns_label(&name.value) {
             let text = "invalid task name; use 1 to 63 letters, digits and hyphens, with no \
                         hyphen at either end";
-            problems.push(name.problem(text));
+            check.error(name, text);
         } else if tasks.iter().any(|other| other.name == name.value) {
-            problems.push(name.problem(format!("duplicate task name \"{}\"", name.value)));
+            check.error(name, format!("duplicate task name \"{}\"", name.value));
         } else if tasks.len() == TASKS_MAX {
-            problems.push(name.problem(format!("too many tasks; the limit is {TASKS_MAX}")));
+            check.error(name, format!("too many tasks; the limit is {TASKS_MAX}"));
         }
 
         tasks.push(TaskConfig {
             name: name.value.clone(),
-            every: Duration::from_secs(every.into()),
+            every,
             url,
-            timeout: Duration::from_secs(timeout.unwrap_or(TIMEOUT_S).into()),
+            timeout,
         });
     }
 

@@ -17,7 +17,7 @@ use super::certificates::RawCertificate;
 use super::env::Env;
 use super::flags::Flags;
 use super::keys;
-use super::periodic::{RawTask, read_task};
+use super::periodic;
 use super::raw_peer::{RawPeer, read_peer};
 use super::raw_route::{RawRoute, read_route};
 use crate::registrar::config::RawRegistrar;
@@ -67,7 +67,7 @@ pub(crate) struct RawConfig {
     pub(super) registrar: RawRegistrar,
     pub(super) peers: Vec<RawPeer>,
     pub(super) routes: Vec<RawRoute>,
-    pub(super) tasks: Vec<RawTask>,
+    pub(super) tasks: Vec<Sourced<GivenValues>>,
     pub(super) media: Vec<Sourced<GivenValues>>,
 }
 
@@ -113,7 +113,7 @@ impl RawConfig {
         raw.peers = top.tables("peer").into_iter().map(read_peer).collect();
         raw.routes = top.tables("route").into_iter().map(read_route).collect();
         raw.media = GivenValues::of_each(engine::config::KEYS, top.tables("media"));
-        raw.tasks = top.tables("task").into_iter().map(read_task).collect();
+        raw.tasks = GivenValues::of_each(periodic::KEYS, top.tables("task"));
 
         if let Some(limits) = top.table("limits") {
             raw.read_limits(limits);

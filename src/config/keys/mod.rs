@@ -17,7 +17,7 @@ use callring_runtime::store;
 use callring_webhooks::http_client_config;
 use serde_json::Value;
 
-use super::Config;
+use super::{Config, periodic};
 use crate::{cdr, registrar, trace};
 
 /// Stands for every `[app.NAME]`.
@@ -62,7 +62,7 @@ pub(super) const TABLES: &[Table] = &[
     Table::new("route")
         .reload(Reload::Rule)
         .sharing(|_| Sharing::Value),
-    Table::new("task").sharing(|_| Sharing::Value),
+    Table::new("task").keys(&[periodic::KEYS]),
     Table::new("media").keys(&[engine::config::KEYS]),
 ];
 
