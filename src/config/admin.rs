@@ -4,13 +4,15 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use callring_runtime::config_reader::address::socket_addr;
-use callring_runtime::config_reader::{Problem, Section, Sourced, Validator};
+use callring_runtime::config_reader::{Problem, Sourced, Validator};
 use callring_runtime::http::server::access::{Access, TrustedUsers};
 use callring_runtime::http::server::listeners::Loopback;
 use callring_runtime::http::server::tokens::Tokens;
 use callring_runtime::pki::{self, PkiError};
 
 use super::certificates::{RawTlsFiles, TlsFiles};
+use super::keys::{admin, api};
+use super::raw::RawConfig;
 
 /// The default address of the admin interface.
 const LISTEN_DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8060);
@@ -72,34 +74,38 @@ impl Admin {
 }
 
 /// `[admin]` or `[api]` as written.
-#[derive(Clone, Debug, Default)]
-pub(super) struct RawAdmin {
-    pub(super) listen: Option<Sourced<String>>,
-    tls: Option<RawTlsFiles>,
-    token_file: Option<Sourced<String>>,
+pub(super) struct RawAdmin<'a> {
+    listen: Option<&'a Sourced<String>>,
+    tls: Option<&'a RawTlsFiles>,
+    token_file: Option<&'a Sourced<String>>,
     /// True trusts all local users, and false disables the additional loopback address. Only
     /// `[admin]` has this key.
-    loopback: Option<Sourced<bool>>,
+    loopback: Option<bool>,
 }
 
-fn path(given: &Sourced<String>) -> PathBuf {
-    PathBuf::from(&given.value)
-}
-
-impl RawAdmin {
-    /// Reads `[admin]`.
-    pub(super) fn read_admin(mut admin: Section<'_, '_>) -> Self {
-        let loopback = admin.boolean("loopback");
+impl<'a> RawAdmin<'a> {
+    pub(super) fn admin(raw: &'a RawConfig) -> Self {
         Self {
-            loopback,
-            ..Self::read(admin)
+            listen: admin::LISTEN.given(raw),
+            tls: raw.admin_tls.as_ref(),
+            token_file: admin::TOKEN_FILE.given(raw),
+            loopback: admin::LOOPBACK.given(raw).map(|given| given.value),
+        }
+    }
+
+    pub(super) fn api(raw: &'a RawConfig) -> Self {
+        Self {
+            listen: api::LISTEN.given(raw),
+            tls: raw.api_tls.as_ref(),
+            token_file: api::TOKEN_FILE.given(raw),
+            loopback: None,
         }
     }
 
     /// Returns the default loopback address, if it must be served in addition to `admin.listen`.
     /// That keeps local commands working when the admin interface listens on a network.
     pub(super) fn loopback(&self, admin: &Admin) -> Option<Loopback> {
-        if self.loopback.as_ref().is_some_and(|given| !given.value) {
+        if self.loopback == Some(false) {
             return None;
         }
         let address = LISTEN_DEFAULT;
@@ -115,24 +121,10 @@ impl RawAdmin {
     fn trusted_users(&self, listen: SocketAddr) -> TrustedUsers {
         if listen.ip().is_loopback() && self.token_file.is_some() {
             TrustedUsers::Nobody
-        } else if self.loopback.as_ref().is_some_and(|given| given.value) {
+        } else if self.loopback == Some(true) {
             TrustedUsers::All
         } else {
             TrustedUsers::root_and_own()
-        }
-    }
-
-    /// Reads the keys that both tables have.
-    pub(super) fn read(mut admin: Section<'_, '_>) -> Self {
-        let listen = admin.string("listen");
-        let tls = admin.table("tls").map(RawTlsFiles::read);
-        let token_file = admin.string("token_file");
-        admin.finish();
-        Self {
-            listen,
-            tls,
-            token_file,
-            loopback: None,
         }
     }
 
@@ -147,10 +139,10 @@ impl RawAdmin {
             return Some(self.validate("api", name, pki, &mut check.problems));
         }
 
-        if let Some(token_file) = &self.token_file {
+        if let Some(token_file) = self.token_file {
             check.error(token_file, "[api] needs listen = \"IP:PORT\"");
         }
-        if let Some(tls) = &self.tls {
+        if let Some(tls) = self.tls {
             let given = Sourced::new((), tls.place.clone());
             check.warn(&given, "has no effect without `listen`");
         }
@@ -177,11 +169,7 @@ impl RawAdmin {
         problems: &mut Vec<Problem>,
     ) -> Admin {
         let default_port = (table == "admin").then_some(LISTEN_DEFAULT.port());
-        let listen = match self
-            .listen
-            .as_ref()
-            .map(|given| socket_addr(given, default_port))
-        {
+        let listen = match self.listen.map(|given| socket_addr(given, default_port)) {
             None => LISTEN_DEFAULT,
             Some(Ok(listen)) => listen,
             Some(Err(problem)) => {
@@ -191,7 +179,7 @@ impl RawAdmin {
         };
 
         let is_exposed = !listen.ip().is_loopback();
-        let tls = match (&self.tls, pki) {
+        let tls = match (self.tls, pki) {
             (Some(tls), _) => tls.validate("tls", problems),
             (None, Some(pki)) if is_exposed => Some(TlsFiles {
                 cert: pki.join(format!("{name}.pem")),
@@ -200,7 +188,7 @@ impl RawAdmin {
             (None, _) => None,
         };
 
-        if is_exposed && let Some(given) = &self.listen {
+        if is_exposed && let Some(given) = self.listen {
             let mut missing = Vec::new();
             if tls.is_none() {
                 missing.push("tls = { cert = \"FILE\", key = \"FILE\" }");
@@ -219,7 +207,7 @@ impl RawAdmin {
         Admin {
             listen,
             tls,
-            token_file: self.token_file.as_ref().map(path),
+            token_file: self.token_file.map(|given| PathBuf::from(&given.value)),
             trusted: self.trusted_users(listen),
         }
     }

@@ -23,7 +23,7 @@ use crate::registrar::config::PeerUser;
 pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListener]) -> AppConfig {
     let peers = raw.peers.iter().filter_map(|peer| peer.name.as_ref());
     let node = NodeFeatures {
-        api: raw.api.listen.as_ref().map(|listen| &*listen.value),
+        api: keys::api::LISTEN.given(raw).map(|listen| &*listen.value),
         has_media: !raw.media.is_empty(),
         peers: &Vec::from_iter(peers.map(|name| &*name.value)),
     };

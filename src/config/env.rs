@@ -9,12 +9,7 @@ use callring_runtime::config_reader::nearest;
 use callring_webhooks::http_client_config::is_proxy_variable;
 
 /// The variables that configure a node, besides those of the declared keys.
-const NODE_VARIABLES: [&str; 4] = [
-    "CALLRING_ADMIN_LISTEN",
-    "CALLRING_CONFIG",
-    "CALLRING_SIP",
-    "CALLRING_TOKEN",
-];
+const NODE_VARIABLES: [&str; 3] = ["CALLRING_CONFIG", "CALLRING_SIP", "CALLRING_TOKEN"];
 /// The variables of client commands, the log and the state directory.
 const OTHER_VARIABLES: [&str; 7] = [
     "CALLRING_ADMIN",

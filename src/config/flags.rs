@@ -43,6 +43,7 @@ impl Flags {
             "--cluster-listen" => self.cluster_listen.clone(),
             "--cluster-advertise" => self.cluster_advertise.clone(),
             "--pki" => self.pki.clone(),
+            "--admin-listen" => self.admin_listen.clone(),
             "--role" => self.role.clone(),
             "--zone" => self.zone.clone(),
             "--app" => self.app.clone(),

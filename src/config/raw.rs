@@ -5,15 +5,14 @@
 //! reports the remaining ones as unknown.
 
 use callring_media::engine;
-use callring_runtime::config_reader::keys::GivenValues;
+use callring_runtime::config_reader::keys::{GivenValues, Key};
 use callring_runtime::config_reader::toml_reader::Document;
 use callring_runtime::config_reader::{NOT_YET, Place, Problem, Problems, Section, Sourced};
 use callring_runtime::store;
 use callring_webhooks::config::RawRemote;
 use callring_webhooks::http_client_config;
 
-use super::admin::RawAdmin;
-use super::certificates::RawCertificate;
+use super::certificates::{RawCertificate, RawTlsFiles};
 use super::env::Env;
 use super::flags::Flags;
 use super::keys;
@@ -58,8 +57,8 @@ pub(crate) struct RawConfig {
     pub(super) http: Vec<Sourced<GivenValues>>,
     pub(crate) listeners: Vec<RawListener>,
     pub(super) certificates: Vec<RawCertificate>,
-    pub(super) admin: RawAdmin,
-    pub(super) api: RawAdmin,
+    pub(super) admin_tls: Option<RawTlsFiles>,
+    pub(super) api_tls: Option<RawTlsFiles>,
     pub(super) remotes: Vec<RawRemote>,
     /// The names of the applications whose `conference` has `record = true`, each with the place of
     /// that key.
@@ -96,10 +95,10 @@ impl RawConfig {
             raw.read_replication(replication);
         }
         if let Some(admin) = top.table("admin") {
-            raw.admin = RawAdmin::read_admin(admin);
+            raw.admin_tls = raw.read_with_tls(keys::admin::KEYS, admin);
         }
         if let Some(api) = top.table("api") {
-            raw.api = RawAdmin::read(api);
+            raw.api_tls = raw.read_with_tls(keys::api::KEYS, api);
         }
         if let Some(app) = top.table("app") {
             raw.read_app(app);
@@ -139,6 +138,14 @@ impl RawConfig {
             self.read_listener(document, listener);
         }
         sip.finish();
+    }
+
+    /// Reads `[admin]` or `[api]`, and returns its `tls`.
+    fn read_with_tls(&mut self, keys: &[&Key], mut table: Section<'_, '_>) -> Option<RawTlsFiles> {
+        self.given.read(keys, &mut table);
+        let tls = table.table("tls").map(RawTlsFiles::read);
+        table.finish();
+        tls
     }
 
     fn read_limits(&mut self, mut limits: Section<'_, '_>) {
@@ -204,12 +211,6 @@ impl RawConfig {
                 Vec::from_iter(flags.values(name).iter().map(|value| flag(name, value)))
             });
             problems.extend(self.given.overlay(key, from_variable, from_flag));
-        }
-
-        let admin_flag = flags.admin_listen.as_deref();
-        let admin_flag = admin_flag.map(|listen| flag("--admin-listen", listen));
-        if let Some(listen) = admin_flag.or_else(|| variable("CALLRING_ADMIN_LISTEN")) {
-            self.admin.listen = Some(listen);
         }
 
         if !flags.sip.is_empty() {

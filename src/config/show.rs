@@ -47,7 +47,7 @@ pub(super) fn list(
         }
     }
     list_listeners(&mut list, raw, config);
-    list_feature_defaults(&mut list, raw, config);
+    list_default_paths(&mut list, config);
 
     for key in written {
         list.add_written(file, key);
@@ -176,8 +176,8 @@ fn list_listeners(list: &mut SettingList, raw: &RawConfig, config: &Config) {
     }
 }
 
-/// Lists the paths and the address that the features use even if the file has none.
-fn list_feature_defaults(list: &mut SettingList, raw: &RawConfig, config: &Config) {
+/// Lists the paths that the features use even if the file has none.
+fn list_default_paths(list: &mut SettingList, config: &Config) {
     let store = config.store.as_ref().filter(|_| config.has_records());
     if let Some(directory) = store.and_then(super::StoreConfig::default_directory) {
         list.begin_table("replication", None);
@@ -188,10 +188,6 @@ fn list_feature_defaults(list: &mut SettingList, raw: &RawConfig, config: &Confi
         list.begin_table("cdr", None);
         list.add("file", json!(file), None);
     }
-
-    let place = raw.admin.listen.as_ref().map(|given| &given.place);
-    list.begin_table("admin", None);
-    list.add("listen", json!(config.admin.listen), place);
 }
 
 fn is_secret(name: &str) -> bool {

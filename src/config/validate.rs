@@ -19,6 +19,7 @@ use callring_runtime::node::{Scope, SipLimits, SipListener};
 use callring_runtime::store;
 use callring_webhooks::http_client_config::HttpConfig;
 
+use super::admin::RawAdmin;
 use super::keys::{self, cluster, limits, node, replication};
 use super::raw::{RawConfig, RawListener};
 use super::{Cluster, Config, Env, placement};
@@ -57,7 +58,8 @@ pub(super) fn validate(
 
     let name = validate_name(check, raw);
     let pki = cluster.as_ref().map(|cluster| cluster.pki.as_path());
-    let admin = raw.admin.validate_admin(&name, pki, &mut check.problems);
+    let raw_admin = RawAdmin::admin(raw);
+    let admin = raw_admin.validate_admin(&name, pki, &mut check.problems);
 
     let peer_names: Vec<&str> = raw
         .peers
@@ -79,8 +81,8 @@ pub(super) fn validate(
         .unzip();
 
     let config = Config {
-        admin_loopback: raw.admin.loopback(&admin),
-        api: raw.api.validate_api(&name, pki, check),
+        admin_loopback: raw_admin.loopback(&admin),
+        api: RawAdmin::api(raw).validate_api(&name, pki, check),
         name,
         zone: placement::short_name(check, "zone", node::ZONE.given(raw)),
         placement: placement::validate(check, raw),

@@ -3,6 +3,8 @@
 //! [`callring_runtime::config_reader::keys`] explains how to add a setting. For a table without
 //! declared keys, [`TABLES`] states how a reload and the other members treat its settings.
 
+pub(super) mod admin;
+pub(super) mod api;
 pub(super) mod app;
 pub(super) mod cluster;
 pub(super) mod limits;
@@ -38,8 +40,10 @@ pub(super) const TABLES: &[Table] = &[
     Table::new("trace").keys(&[trace::config::KEYS]),
     Table::new("cdr").keys(&[cdr::config::KEYS]),
     Table::new("http").keys(&[http_client_config::KEYS]),
-    Table::new("admin"),
-    Table::new("api"),
+    Table::new("admin")
+        .keys(&[admin::KEYS])
+        .effective(admin::effective),
+    Table::new("api").keys(&[api::KEYS]),
     Table::new("app")
         .keys(&[app::KEYS])
         .effective(app::effective),
