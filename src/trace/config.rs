@@ -107,7 +107,7 @@ pub(crate) fn validate(check: &mut Validator, values: &GivenValues, peers: &[&st
     if let Some(number) = empty.or(numbers.get(NUMBERS_MAX)) {
         let text = format!(
             "expected at most {NUMBERS_MAX} numbers, none of them empty; to trace all calls, \
-                 set one_in = 1"
+             set one_in = 1"
         );
         check.error(number, text);
     }
@@ -127,7 +127,7 @@ pub(crate) fn validate(check: &mut Validator, values: &GivenValues, peers: &[&st
         && let Some(given) = hep.or(OTLP.non_empty(values))
     {
         let text = "only traced calls are exported, and none are selected; set `peers`, \
-                        `numbers` or `one_in` (1 traces all calls)";
+                    `numbers` or `one_in` (1 traces all calls)";
         check.warn(given, text);
     }
 

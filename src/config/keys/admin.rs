@@ -28,17 +28,16 @@ declare_keys! {
     const TLS: Key<Custom> = Key::custom("tls")
         .example(r#"{ cert = "/etc/callring/admin.pem", key = "/etc/callring/admin.key" }"#);
 
-    /// A file (mode 0600) with one access token per line: `TOKEN`, `NAME TOKEN`, or `NAME TOKEN
-    /// read` for read-only access. The node reloads the file when it changes. `/healthz` and
-    /// `/readyz` never need a token. Default: none, so root and the node's user have full access,
-    /// and the node writes a read-only token into its state directory.
+    /// A file (mode 0600) with one access token per line: `TOKEN`, `NAME TOKEN`, or
+    /// `NAME TOKEN read` for read-only access. The node reloads the file when it changes.
+    /// `/healthz` and `/readyz` never need a token. Default: none, so root and the node's user have
+    /// full access, and the node writes a read-only token into its state directory.
     const TOKEN_FILE: Key<Text> = Key::text("token_file", None)
         .listed_as_written()
         .example(r#""/etc/callring/admin.tokens""#);
 }
 
-/// Returns the value that `config show` lists for a key, in place of the `value` that is given or
-/// the default.
+/// See [`super::Table::effective`].
 pub(super) fn effective(key: &str, value: Value, config: &Config) -> Option<Value> {
     Some(match key {
         "listen" => json!(config.admin.listen),

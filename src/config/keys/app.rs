@@ -40,8 +40,8 @@ declare_keys! {
     /// node posts `call_id`, `from` and `to` as JSON, and expects a response like
     /// `{"hangup_after_s": 30}`. The request may be repeated after a failover. `callring signal`
     /// accepts the same JSON later in the call. Default: none.
-    const HANGUP_URL: Key<Text> = Key::text("hangup_url", None)
-        .example(r#""http://127.0.0.1:9000/greeting""#);
+    const HANGUP_URL: Key<Text> =
+        Key::text("hangup_url", None).example(r#""http://127.0.0.1:9000/greeting""#);
 
     /// If true, the node accepts calls from any source; with "b2bua" this makes it an open relay.
     /// If false, a caller that is not a peer gets 403, or a digest challenge if `[registrar]` has
@@ -53,8 +53,7 @@ declare_keys! {
         .flag("--open");
 }
 
-/// Returns the value that `config show` lists for a key, in place of the `value` that is given or
-/// the default.
+/// See [`super::Table::effective`].
 pub(super) fn effective(key: &str, value: Value, config: &Config) -> Option<Value> {
     match key {
         "kind" => Some(json!(config.app.kind.name())),

@@ -57,8 +57,7 @@ declare_keys! {
     .shared();
 }
 
-/// Returns the value that `config show` lists for a key, in place of the `value` that is given or
-/// the default.
+/// See [`super::Table::effective`].
 pub(super) fn effective(key: &str, value: Value, config: &Config) -> Option<Value> {
     let cluster = config.cluster.as_ref()?;
     Some(match key {

@@ -42,8 +42,8 @@ declare_keys! {
     /// gets a 500 if the owner fails during ringing. With "early" it is the INVITE, and the call
     /// continues to ring on another node. Default: "confirmed" if `kind` in `[app]` is "answer",
     /// otherwise "early".
-    const WHEN: Key<Choice<ReplicateFrom>> = Key::choice("when", &keywords::WHEN, "confirmed")
-        .shared();
+    const WHEN: Key<Choice<ReplicateFrom>> =
+        Key::choice("when", &keywords::WHEN, "confirmed").shared();
 
     // Only `true` is supported, so the example leaves it out.
     const APP_DATA: Key<Boolean> = Key::boolean("app_data", true).listed_as_written();
@@ -88,8 +88,7 @@ declare_keys! {
     .reload(Reload::Rule);
 }
 
-/// Returns the value that `config show` lists for a key, in place of the `value` that is given or
-/// the default.
+/// See [`super::Table::effective`].
 pub(super) fn effective(key: &str, value: Value, config: &Config) -> Option<Value> {
     Some(match key {
         "when" => json!(keywords::when(config.replication.when)),

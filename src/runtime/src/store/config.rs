@@ -163,7 +163,7 @@ pub fn validate(
         (None, Some(url)) => {
             if !has_pki {
                 let reason = "a store in Redis needs cluster.pki; a standalone node keeps its \
-                                  keys in the directory of its store, so use `disk`";
+                              keys in the directory of its store, so use `disk`";
                 check.error(url, reason);
             }
             redis(values, url, check)?
