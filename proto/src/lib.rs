@@ -10,7 +10,7 @@
 //! |---|---|---|
 //! | [`base`] | `callring-base` | nothing |
 //! | [`sip`] | `callring-sip` | base |
-//! | [`cluster`], [`wire`] | `callring-cluster` | base |
+//! | [`cluster`] | `callring-cluster` | base |
 //! | [`app`] | `callring-app` | base, sip |
 
 pub mod io;
@@ -19,7 +19,6 @@ pub mod shard;
 pub use callring_app as app;
 pub use callring_base as base;
 pub use callring_cluster as cluster;
-pub use callring_cluster::wire;
 pub use callring_sip as sip;
 /// The version of the rsip crate that `sip::rsip_bridge` converts to and from.
 #[cfg(feature = "rsip")]

@@ -37,7 +37,7 @@ fn source_rows(shards: impl Iterator<Item = SourcesSummary>) -> Vec<Source> {
     }
 
     // While a change of a ban spreads, shards report different versions of it. The highest version
-    // wins, as it does in the shards. `word` is the ban's status, which breaks a tie.
+    // wins, as it does in the shards. The status breaks a tie.
     bans.dyn_sort_by_key(|ban| (ban.net, Reverse((ban.version, ban.status))));
     bans.dedup_by_key(|ban| ban.net);
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use callring_proto::wire::{Frame, RejectionReason};
+use callring_proto::cluster::wire::{Frame, RejectionReason};
 
 /// Declares the counters, each with its field, minimum per hundred seeds and description.
 macro_rules! exercise {

@@ -424,7 +424,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
                 }
             }
             Frame::HandoverRequest(request) => {
-                self.maintenance().on_handover_request(from, &request)
+                self.maintenance().on_handover_request(from, &request);
             }
             Frame::Relay(relay) if relay.key == Forwarded::KEY => {
                 self.on_forwarded(shard, session, &relay, now);
@@ -827,7 +827,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
                 Work::RequestMerge(key, to) => self.replicas().request_merge(key, to, now),
                 Work::InheritReservation(key) => self.setup_handler().inherit_reservation(key, now),
                 Work::ArbitrateAgain(key, since) => {
-                    self.setup_handler().arbitrate_again(key, since, now)
+                    self.setup_handler().arbitrate_again(key, since, now);
                 }
                 Work::ResumeFirstCommit(key) => self.owner().on_granted(key, now),
                 Work::StopArbitration(key) => self.setup_handler().stop_arbitration(key),

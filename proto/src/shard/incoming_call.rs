@@ -374,8 +374,7 @@ pub(crate) fn reject_given_up_invite(
 ) {
     let me = cx.node.me().node;
     // A caller does not retransmit on a connection, or after it has received a response.
-    // `Owned::is_early` means that the call has no replicated record yet.
-    let may_have_stopped = has_responded || cx.cluster.owned(key).is_early();
+    let may_have_stopped = has_responded || cx.cluster.owned(key).is_unreplicated();
     let is_due = |response: FallbackResponse| {
         response.flow.ingress == me && (may_have_stopped || response.flow.is_stream())
     };

@@ -16,12 +16,12 @@ use callring_proto::base::task::{TaskOutcome, TaskRun};
 use callring_proto::base::time::Instant;
 use callring_proto::cluster::policy::{ReplicateFrom, Replication};
 use callring_proto::cluster::view::{MemberInfo, MemberState, Metadata, SharedIp, View};
+use callring_proto::cluster::wire::{Address, Frame, encode};
 use callring_proto::io::{
     CallEnd, ControlRequest, ControlResponse, FlowEnd, Input, Output, Summary,
 };
 use callring_proto::shard::{Scope, Shard, ShardConfig};
 use callring_proto::sip::{Message, Method};
-use callring_proto::wire::{Address, Frame, encode};
 
 use crate::dns::Zone;
 use crate::links::Links;

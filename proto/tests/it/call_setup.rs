@@ -4,11 +4,13 @@
 use callring_proto::base::ids::CallId;
 use callring_proto::base::rng::from_seed;
 use callring_proto::cluster::policy::{MergedPolicy, Replication};
+use callring_proto::cluster::wire::{
+    Frame, ReservationBatch, ReservationResult, Verdict, Verdicts, decode,
+};
 use callring_proto::io::Output;
 use callring_proto::shard::Shard;
 use callring_proto::sip::HeaderName;
 use callring_proto::sip::locator::Locator;
-use callring_proto::wire::{Frame, ReservationBatch, ReservationResult, Verdict, Verdicts, decode};
 use callring_testkit::{MS, SECOND, World, assert_has, sealer};
 
 use crate::bodies::successor::{self, NOW, drain, frame, grant, link, member, shard, sip};

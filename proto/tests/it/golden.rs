@@ -8,7 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use callring_proto::base::rng;
-use callring_proto::wire::{
+use callring_proto::cluster::wire::{
     DecodeError, Greeting, HEADER_BYTES, HELLO_HEAD_BYTES, VERSION, decode, encode,
 };
 use rand::RngExt as _;

@@ -1,7 +1,7 @@
 //! A member that was cut off does not serve an INVITE that it has held, because the caller may have
 //! been served elsewhere (SIP.md S3.8).
 
-use callring_proto::wire::{Frame, ReservationResult, Verdict, Verdicts};
+use callring_proto::cluster::wire::{Frame, ReservationResult, Verdict, Verdicts};
 use callring_testkit::{ANSWER, MS, OFFER, SECOND, UaConnection, World, member, request};
 
 const DIAL: &str = "X-Dial: sip:b@192.0.2.20:5080\n";

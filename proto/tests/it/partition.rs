@@ -8,10 +8,10 @@ use callring_proto::base::cdr::{CdrReceipt, RevisedCdr};
 use callring_proto::base::ids::Ballot;
 use callring_proto::cluster::policy::ReplicateFrom;
 use callring_proto::cluster::view::MemberState;
+use callring_proto::cluster::wire::{Frame, LocateResult, Located, Relay, RelayPayload, TakeOver};
 use callring_proto::io::Input;
 use callring_proto::shard::Scope;
 use callring_proto::sip::Message;
-use callring_proto::wire::{Frame, LocateResult, Located, Relay, RelayPayload, TakeOver};
 use callring_testkit::{CALLEE, CALLER, MS, OFFER, Request, SECOND, Sent, World, member, request};
 
 const CONTACT: &str = "To-tag: b\nContact: <sip:b@192.0.2.20>\n";

@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use callring_proto::base::ids::{CallId, MemberId};
 use callring_proto::base::rng::{self, Rng};
 use callring_proto::cluster::policy::{AckPolicy, Replication};
+use callring_proto::cluster::wire::{self, Address, Frame, ReservationResult, Verdict, Verdicts};
 use callring_proto::io::Input;
 use callring_proto::sip::{Message, Method};
-use callring_proto::wire::{self, Address, Frame, ReservationResult, Verdict, Verdicts};
 use callring_testkit::{MS, SECOND, World, member, request};
 use rand::RngExt as _;
 

@@ -7,9 +7,9 @@ use std::path::Path;
 
 use bytes::Bytes;
 use callring_proto::base::rng;
+use callring_proto::cluster::wire::{Frame, Record, VERSION, decode};
 use callring_proto::io::Output;
 use callring_proto::shard::plain_state;
-use callring_proto::wire::{Frame, Record, VERSION, decode};
 use callring_testkit::sealer;
 
 use super::golden::{damage, golden};

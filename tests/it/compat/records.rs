@@ -8,10 +8,10 @@ use callring_apps::b2bua::media_relay::Relay;
 use callring_apps::remote::{self, Remote};
 use callring_apps::{Answer, B2bua};
 use callring_proto::base::ids::USER;
+use callring_proto::cluster::wire::Record;
 use callring_proto::shard::plain_state;
 use callring_proto::sip::leg::LegSnapshot;
 use callring_proto::sip::registrar::Bindings;
-use callring_proto::wire::Record;
 use callring_twiml::{Interpreter, Settings};
 use serde_json::{Value, json};
 

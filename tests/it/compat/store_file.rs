@@ -8,7 +8,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use callring_proto::wire::Record;
+use callring_proto::cluster::wire::Record;
 use siphasher::sip::SipHasher13;
 
 use super::lz4;

@@ -13,8 +13,8 @@ use callring_proto::base::ids::{CallId, MemberId};
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::cluster::membership::MembershipEffect;
 use callring_proto::cluster::view::Metadata;
+use callring_proto::cluster::wire::{self, Frame};
 use callring_proto::io::{CallFilter, ControlRequest, ControlResponse, Input, Output, has_stalled};
-use callring_proto::wire::{self, Frame};
 use rand::RngExt as _;
 
 use super::env::{Env, Event};

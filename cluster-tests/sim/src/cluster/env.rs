@@ -15,9 +15,9 @@ use callring_proto::base::ids::{CallId, MemberId};
 use callring_proto::base::rng::Rng;
 use callring_proto::base::time::Instant;
 use callring_proto::cluster::Sabotage;
+use callring_proto::cluster::wire::{Frame, PromiseRecord};
 use callring_proto::sip::Message;
 use callring_proto::sip::locator::Sealer;
-use callring_proto::wire::{Frame, PromiseRecord};
 use rand::RngExt as _;
 
 use super::nodes::Nodes;

@@ -7,9 +7,9 @@ use callring_proto::base::ids::{Ballot, CallId, MemberId, Version};
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::cluster::RecordStatus;
 use callring_proto::cluster::view::Metadata;
+use callring_proto::cluster::wire::{self, Frame};
 use callring_proto::io::Input;
 use callring_proto::sip::Message;
-use callring_proto::wire::{self, Frame};
 
 use super::store::Store;
 use crate::invariants::reference::LegState;

@@ -9,8 +9,8 @@ use callring_proto::base::ids::{Ballot, CallId, MemberId};
 use callring_proto::base::limits::T1_X64;
 use callring_proto::base::time::Instant;
 use callring_proto::cluster::RecordStatus;
+use callring_proto::cluster::wire::{Claim, Promise, PromiseRecord, Record};
 use callring_proto::sip::{HeaderName, Message};
-use callring_proto::wire::{Claim, Promise, PromiseRecord, Record};
 
 use super::reference::{CallHistory, Emission, LegState};
 use super::{Invariant, Violation, outputs, promises};

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use callring_proto::base::ids::{Ballot, CallId, MemberId};
 use callring_proto::cluster::RecordStatus;
-use callring_proto::wire::{Claim, Promise, PromiseRecord, Record};
+use callring_proto::cluster::wire::{Claim, Promise, PromiseRecord, Record};
 
 /// The highest ballot that each member has promised, by call.
 pub(super) type Promised = BTreeMap<(MemberId, CallId), Ballot>;

@@ -10,7 +10,7 @@ use callring_proto::base::rng::Rng;
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::cluster::membership::MembershipConfig;
 use callring_proto::cluster::policy::{AckPolicy, ReplicateFrom};
-use callring_proto::wire::Frame;
+use callring_proto::cluster::wire::Frame;
 use rand::RngExt as _;
 
 use crate::clock::NOMINAL_PPM;

@@ -714,10 +714,8 @@ pub(super) fn free_at_once(call: &mut Call<'_, Relayed>) {
 
 /// Starts the task that sends an operation to the engine. See [`RelayContext::hold`] for `hold`.
 fn send_to_engine(call: &mut Call<'_, Relayed>, needed: NeededOp, hold: Option<String>) {
-    let NeededOp {
-        session: index,
-        step: RelayStep { op, profile },
-    } = needed;
+    let index = needed.session;
+    let RelayStep { op, profile } = *needed.step;
     let state = &mut *call.state;
 
     // A later loss event sets the flag again.

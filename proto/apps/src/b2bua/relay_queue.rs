@@ -221,14 +221,14 @@ impl CalleeKind {
 pub(super) struct NeededOp {
     /// The index of the session.
     pub(super) session: usize,
-    pub(super) step: RelayStep,
+    pub(super) step: Box<RelayStep>,
 }
 
 impl NeededOp {
     pub(super) fn new(session: usize, step: impl Into<RelayStep>) -> Self {
         Self {
             session,
-            step: step.into(),
+            step: Box::new(step.into()),
         }
     }
 }

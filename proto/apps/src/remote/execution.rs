@@ -426,7 +426,7 @@ impl EventContext<'_> {
                 recording_pause::stop(&mut legs, &name);
             }
             (Some(Name(name)), Some(party_id)) => {
-                streams::stop_listener(&mut legs, party_id, &name)
+                streams::stop_listener(&mut legs, party_id, &name);
             }
             (None, Some(party_id)) => {
                 legs.ivr().stop(party_id, activity);

@@ -89,7 +89,7 @@ impl<HeldOutput> Owned<'_, HeldOutput> {
 
     /// Returns whether the call is owned here and has never been replicated.
     #[must_use]
-    pub fn is_early(&self) -> bool {
+    pub fn is_unreplicated(&self) -> bool {
         self.records
             .owned(self.key)
             .is_some_and(OwnedCall::is_local_only)

@@ -128,7 +128,7 @@ impl<HeldOutput> SetupMut<'_, HeldOutput> {
     /// Reports an ACK in the INVITE transaction of an owned call that has sent no final response.
     /// In a partition, an arbiter on the other side may have rejected the INVITE.
     pub fn on_early_ack(&mut self, key: CallId, now: Instant) {
-        if self.cluster.owned(key).is_early() {
+        if self.cluster.owned(key).is_unreplicated() {
             self.cluster
                 .setup_handler()
                 .on_failure_acknowledged(key, now);

@@ -266,7 +266,7 @@ impl Bindings {
 
     /// The current bindings, most preferred first.
     #[must_use]
-    pub fn phones(&self) -> Vec<Binding> {
+    pub fn current(&self) -> Vec<Binding> {
         self.ranked_contacts()
             .into_iter()
             .filter_map(|(entry, registration, contact)| {

@@ -61,7 +61,7 @@ impl User {
     /// The bound URIs, most preferred first, with `@h` as in [`register`].
     fn uris(&self) -> Vec<String> {
         let short = |binding: Binding| binding.uri.replace("@192.0.2.9", "@h");
-        self.0.phones().into_iter().map(short).collect()
+        self.0.current().into_iter().map(short).collect()
     }
 
     fn sorted_uris(&self) -> Vec<String> {
@@ -94,7 +94,7 @@ fn path_is_accepted_only_if_it_matches_the_source() {
         );
         let response = alice.process(&request("a", 1, &fields));
         let echoed = response.fields.iter().any(|(name, _)| *name == "Path");
-        let routes = alice.0.phones().remove(0).routes;
+        let routes = alice.0.current().remove(0).routes;
         assert_eq!((response.status, echoed), (200, !routes.is_empty()));
         routes.len()
     };
@@ -109,7 +109,7 @@ fn register_changes_only_the_listed_contacts() {
     let mut alice = User::new();
     let mut register_from = |cseq, port, contact: &str| {
         alice.process_from(port, &register("a", cseq, &[contact]));
-        let phones = alice.0.phones().into_iter();
+        let phones = alice.0.current().into_iter();
         let describe = |binding: Binding| format!("{} {}", binding.uri, binding.flow.remote.port());
         let mut contacts: Vec<_> = phones.map(describe).collect();
         contacts.sort_unstable();
@@ -134,7 +134,7 @@ fn reg_ids_are_distinct_but_udp_ingress_is_ignored() {
     let contact = |id| format!("<sip:a@192.0.2.9>;+sip.instance=\"<urn:uuid:1>\";reg-id={id}");
     alice.process(&register("a", 1, &[&contact(1)]));
     alice.process(&register("b", 1, &[&contact(2)]));
-    assert_eq!(alice.0.phones().len(), 2);
+    assert_eq!(alice.0.current().len(), 2);
 
     let mut alice = User::new();
     let mut id = |cseq, node| {
@@ -144,7 +144,7 @@ fn reg_ids_are_distinct_but_udp_ingress_is_ignored() {
         };
         let request = register("a", cseq, &["<sip:a@192.0.2.9>"]);
         alice.0.apply(&request, &flow, &RULES, |_| false);
-        alice.0.phones()[0].id
+        alice.0.current()[0].id
     };
     assert_eq!(id(1, "n1"), id(2, "n2"));
 }
@@ -219,13 +219,13 @@ fn register_is_applied_atomically() {
     let mut alice = User::new();
     let two = register("a", 1, &["<sip:a@h>;q=0.5", "<sip:b@h>;expires=5"]);
     assert_eq!(alice.response_to(&two), "423 Min-Expires: 60");
-    assert!(alice.0.phones().is_empty());
+    assert!(alice.0.current().is_empty());
     let two = register("a", 2, &["<sip:a@h>;q=0.5", "<sip:b@h>;q=0.7"]);
     assert_eq!(alice.process(&two).status, 200);
     assert_eq!(alice.uris(), ["sip:b@h", "sip:a@h"]);
     let weights: Vec<_> = alice
         .0
-        .phones()
+        .current()
         .iter()
         .map(|binding| binding.weight)
         .collect();
@@ -238,7 +238,7 @@ fn restarted_ua_replaces_its_old_binding() {
     alice.process(&register("a", 1, &["<sip:a@h:5070>"]));
     // A new Call-ID with the same Contact means that the user agent restarted.
     alice.process_from(5_070, &register("b", 1, &["<sip:a@h:5070>"]));
-    assert_eq!(alice.0.phones().len(), 1);
+    assert_eq!(alice.0.current().len(), 1);
     // Two user agents may share an instance ID as long as both are reachable.
     let named = |call_id, port: u16| {
         let contact = format!("<sip:a@h:{port}>;+sip.instance=\"<urn:1>\"");
@@ -246,10 +246,10 @@ fn restarted_ua_replaces_its_old_binding() {
     };
     alice.process_from(1, &named("c", 1));
     alice.process_from(2, &named("d", 2));
-    assert_eq!(alice.0.phones().len(), 3);
+    assert_eq!(alice.0.current().len(), 3);
     let is_lost = |flow: &Flow| flow.remote.port() < 3;
     alice.0.apply(&named("e", 3), &flow(3), &RULES, is_lost);
-    assert_eq!(alice.0.phones().len(), 2);
+    assert_eq!(alice.0.current().len(), 2);
 }
 
 #[test]
@@ -266,7 +266,7 @@ fn wildcard_removes_all_bindings_permanently() {
     );
     // Merging a stale replica does not restore them either.
     let joined = alice.0.clone().join(replica.clone());
-    assert!(joined.phones().is_empty());
+    assert!(joined.current().is_empty());
     assert!(alice.0.has_all(&replica) && !replica.has_all(&alice.0));
 }
 
@@ -292,7 +292,7 @@ fn contact_limit_evicts_or_rejects() {
     };
     let fifth = register("e", 1, &["<sip:e@h>"]);
     let response = alice.0.apply(&fifth, &flow(5_060), &rejecting, |_| false);
-    assert_eq!((response.status, alice.0.phones().len()), (403, 3));
+    assert_eq!((response.status, alice.0.current().len()), (403, 3));
 }
 
 #[test]
@@ -329,7 +329,7 @@ fn serialised_format_is_stable() {
     let last_request = "01c6f4c08408f3d787b50780fa01";
     assert_eq!(written, format!("{layout}0001010000{last_request}"));
     let earlier = Bindings::read(&alice.0.write()[..layout.len() / 2], 0).unwrap();
-    assert_eq!(earlier.phones(), alice.0.phones());
+    assert_eq!(earlier.current(), alice.0.current());
     assert!(earlier.has_all(&alice.0));
 }
 
@@ -358,7 +358,7 @@ fn longer_grant_of_one_register_is_merged() {
     });
     assert!(long.has_all(&short) && short.has_all(&similar));
     assert!(!short.has_all(&long));
-    assert_eq!(short.join(long.clone()).phones(), long.phones());
+    assert_eq!(short.join(long.clone()).current(), long.current());
 }
 
 #[test]
@@ -419,7 +419,7 @@ fn latest_register_wins_for_each_contact() {
             }
             latest.insert(uri, expires);
         }
-        let all = sides.into_iter().reduce(Bindings::join).unwrap().phones();
+        let all = sides.into_iter().reduce(Bindings::join).unwrap().current();
         latest.retain(|_, expires| *expires > 0);
         assert_eq!(all.len(), latest.len());
         assert!(all.iter().all(|binding| latest.contains_key(&binding.uri)));
@@ -471,7 +471,7 @@ fn restart_is_distinguished_from_retransmission_and_delay() {
         }
         let describe =
             |binding: &Binding| format!(" {}:{}", &binding.uri[4..5], binding.flow.remote.port());
-        let mut bound: Vec<_> = alice.0.phones().iter().map(describe).collect();
+        let mut bound: Vec<_> = alice.0.current().iter().map(describe).collect();
         bound.sort_unstable();
         assert_eq!(format!("{status}{}", bound.concat()), expected, "{history}");
     }

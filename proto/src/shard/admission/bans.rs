@@ -92,7 +92,6 @@ impl BanList {
         self.expire(now);
         let net = ban.net;
         let version = ban.version;
-        // `word` is the ban's status: imposed for a flood or by an operator, or lifted.
         let kind = ban.status;
 
         let applies = match self.entries.get(&net) {

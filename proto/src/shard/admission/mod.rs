@@ -283,7 +283,7 @@ pub(crate) struct AdmissionControl<'a> {
 impl AdmissionControl<'_> {
     /// Charges an unparsed message to its source. Returns false if it must be dropped.
     pub(crate) fn admit_unparsed(&mut self, flow: &Flow, bytes: &[u8], now: Instant) -> bool {
-        // `granted` returns the configured limits. Without them, no source is limited individually.
+        // Without quotas, no source is limited individually.
         if self.apps.configured_quotas().is_none() {
             return true;
         }

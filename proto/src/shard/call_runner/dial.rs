@@ -66,7 +66,6 @@ impl Dialer<'_> {
             selection = FlowSelection::Deferred;
         }
 
-        // `way` is the flow of a binding, if the leg calls a registered endpoint.
         let started = match udp_destination(&dial.target, &dial.routes) {
             _ if dial.flow.is_some() => self.begin_to_binding(id, dial),
             Some(remote) => self.begin_leg(id, dial, remote, selection),

@@ -86,9 +86,7 @@ impl CallRunner<'_> {
         first_record: FirstRecord,
         now: Instant,
     ) -> RecordWrite {
-        // `is_early` means that the call has never been replicated. It is unrelated to early
-        // dialogs.
-        let has_no_record = self.cx.cluster.owned(self.key).is_early();
+        let has_no_record = self.cx.cluster.owned(self.key).is_unreplicated();
         let call = &mut *self.call;
         if call.pending_setup.is_some() && has_no_record {
             // The reservation is undecided. With a record, a successor could respond to an INVITE
@@ -225,7 +223,7 @@ impl CallRunner<'_> {
 
         delivery.pending &= pending;
         let cluster = &mut self.cx.cluster;
-        if cluster.owned(self.key).is_active() && !cluster.owned(self.key).is_early() {
+        if cluster.owned(self.key).is_active() && !cluster.owned(self.key).is_unreplicated() {
             let state = stored::encode_call(self.call, self.call.app_state(), now);
             cluster
                 .owned_mut(self.key)

@@ -56,8 +56,7 @@ impl CallsHandler<'_> {
         };
 
         // A call that is over, has no record and has no output at the gate leaves nothing behind.
-        // `is_early` means that the call has never been replicated.
-        let has_no_record = || cluster.owned(key).is_early();
+        let has_no_record = || cluster.owned(key).is_unreplicated();
         if call.sip.is_terminated() && has_no_record() && !cluster.owned(key).is_holding() {
             self.cx.cluster.owned_mut(key).forget();
             self.drop_call(key, now);
@@ -104,7 +103,7 @@ impl CallsHandler<'_> {
                 .report_invite_outcome(key, InviteOutcome::Over, now);
         }
 
-        if self.cx.cluster.owned(key).is_early() {
+        if self.cx.cluster.owned(key).is_unreplicated() {
             self.cx.cluster.owned_mut(key).forget();
         }
 

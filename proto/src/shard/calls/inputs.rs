@@ -102,10 +102,9 @@ fn on_early_ack(cx: &mut ShardContext, key: CallId, call: &mut ActiveCall, now: 
 
     // If this owner has sent no final response, the ACK must be for the 500 that the other side of
     // a partition sends when it takes the owner for failed (SIP.md S3.3). The caller has then left.
-    // `is_early` means that the call has no replicated record, a case that `SetupMut::on_early_ack`
-    // has handled.
+    // `SetupMut::on_early_ack` has handled a call that was never replicated.
     if cx.cluster.connectivity().may_be_split()
-        && !cx.cluster.owned(key).is_early()
+        && !cx.cluster.owned(key).is_unreplicated()
         && let Some(caller) = call.sip.leg_mut(call.sip.first_id())
         && caller.dialog().stage == DialogState::Early
         && !caller.is_unacked()

@@ -82,10 +82,10 @@ impl CallsHandler<'_> {
         let setup = runner.call.pending_setup.take()?;
         let transaction = runner.call.index.invite.clone();
 
-        // A call that was never replicated (`is_early`) is simply forgotten, and so is one on whose
+        // A call that was never replicated is simply forgotten, and so is one on whose
         // record no output has depended (`withdraw`). Any other call must cancel its ringing legs
         // and replicate its end.
-        if runner.cx.cluster.owned(key).is_early() {
+        if runner.cx.cluster.owned(key).is_unreplicated() {
             runner.cx.cluster.owned_mut(key).forget();
         } else if !runner.cx.cluster.owned_mut(key).withdraw(now) {
             for (flow, bytes) in runner.call.sip.legs().filter_map(|(_, leg)| leg.ringing()) {

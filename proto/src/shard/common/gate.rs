@@ -78,8 +78,7 @@ impl GatedOutput {
         let (required, is_initiative) = match &self {
             Self::Sip(_, outgoing) => {
                 let class = outgoing.class;
-                // `Owned::is_early` means that the call has no replicated record yet.
-                let has_record = !cluster.owned(key).is_early();
+                let has_record = !cluster.owned(key).is_unreplicated();
                 (wait(class, has_record), class == Class::Request)
             }
             Self::Task(_) | Self::Cdr(_) => (TASK, true),

@@ -121,7 +121,7 @@ impl Shard {
             // member may have started a call for its INVITE (PROTOCOL.md rule 27).
             Effect::ReservationReopened { key } => self.calls().on_reservation_in_doubt(key),
             Effect::ReservationDecided { key, result } => {
-                self.on_reservation_result(key, result, now)
+                self.on_reservation_result(key, result, now);
             }
             // A call without a record needs one, for a handover or because a replica is available
             // now.

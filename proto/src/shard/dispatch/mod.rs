@@ -408,7 +408,7 @@ impl Shard {
                 is_congested,
             } => self.connections.set_congested(number, is_congested),
             Input::SendOnConnection { flow, bytes } => {
-                self.cx.outbox.push(Output::Sip { flow, bytes })
+                self.cx.outbox.push(Output::Sip { flow, bytes });
             }
             Input::Frame {
                 from,
@@ -450,7 +450,7 @@ impl Shard {
             Input::Logins(report) => self.cx.admission().on_logins(&report, now),
             Input::Counts(counts) => self.calls.on_counts(&counts),
             Input::VirtualIpAcquired(listener) => {
-                self.cx.sender().on_address_arrived(listener, now)
+                self.cx.sender().on_address_arrived(listener, now);
             }
             Input::Trace(rules) => self.cx.tracer.rules = Some(rules),
             Input::NewIncarnation(me) => self.cx.cluster.on_renamed(me, now),
@@ -602,7 +602,6 @@ impl Shard {
     }
 
     fn poll_peer_reports(&mut self, now: Instant) -> Option<Output> {
-        // `tell` returns this shard's report on the peers, if one is due and has changed.
         let reports = self.cx.peers.take_due_report(now)?;
         self.on_peers_changed(now); // This shard's own pings may have failed.
         Some(Output::Peers(reports))

@@ -112,8 +112,6 @@ impl IngressHandler<'_> {
             return None;
         }
 
-        // `is_aside` means that this member is cut off from the others, and has stopped serving
-        // SIP.
         if self.cx.cluster.connectivity().is_aside()
             && self.refuse_while_cut_off(&message, &flow, now)
         {

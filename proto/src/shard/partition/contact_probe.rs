@@ -63,7 +63,7 @@ fn may_probe(cx: &ShardContext, flow: &Flow) -> bool {
     }
 
     // This member opens no connection (`is_ours`) while it has stopped serving SIP because it is
-    // cut off (`is_aside`), because a trunk could send calls on it. The same holds after it has
+    // cut off, because a trunk could send calls on it. The same holds after it has
     // resumed alone, if it has a virtual IP, which the connection would bypass (rule 39).
     let must_not_connect = cx.cluster.connectivity().is_aside()
         || (cx.cluster.connectivity().has_returned_alone()

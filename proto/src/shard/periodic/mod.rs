@@ -150,7 +150,7 @@ impl Schedule {
             // The gate checks a held run again only when a replica responds. The majority may
             // return through other members, so `publish` triggers that check here.
             RunState::Held(run) if run.epoch == epoch => {
-                cx.cluster.owned_mut(self.key).publish(now)
+                cx.cluster.owned_mut(self.key).publish(now);
             }
             _ if progress.ended && !time_to_next_run.is_zero() => {
                 self.due = now + time_to_next_run.min(CHECK_INTERVAL);

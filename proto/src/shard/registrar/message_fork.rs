@@ -225,7 +225,7 @@ impl Fork {
             user: user_of(&bindings),
             instance: self.message.instance.as_deref(),
         };
-        let targets = proxied::follow(callee, &bindings.phones(), &mut self.followed);
+        let targets = proxied::follow(callee, &bindings.current(), &mut self.followed);
         let mut targets = target_bindings(cx, key, &bindings, targets);
         // RFC 3261 26.2.2: a request for a `sips:` URI uses TLS on every hop.
         if is_sips(self.request.request_uri()) {

@@ -278,9 +278,8 @@ None
         let has_expired = has_webhook && bindings.sweep();
         let hash_before = has_webhook.then(|| bindings.fingerprint());
 
-        // A UA that registers over a connection may have abandoned another one. `phones` returns
-        // the current bindings.
-        let bindings_before = flow.is_stream().then(|| bindings.phones());
+        // A UA that registers over a connection may have abandoned another one.
+        let bindings_before = flow.is_stream().then(|| bindings.current());
         let is_lost = |flow: &Flow| cx.node.is_connection_lost(flow);
         // `take` applies the REGISTER to the bindings.
         let mut response = bindings.apply(request, flow, policy, is_lost);
@@ -311,7 +310,7 @@ None
             && let Some(before) = bindings_before
         {
             cx.sender()
-                .close_abandoned(before, &bindings.phones(), key, now);
+                .close_abandoned(before, &bindings.current(), key, now);
         }
 
         cx.stats.registers.count(status_label(status));
@@ -470,7 +469,7 @@ fn send_bindings(
     user: String,
     now: Instant,
 ) {
-    let phones = bindings.phones();
+    let phones = bindings.current();
     let signal = GatedOutput::Signal(call, Phones { user, phones }.body());
     signal.hold(&mut cx.cluster, key, Trigger::Input, now);
 }

@@ -166,7 +166,7 @@ impl Reminders {
     /// after `from`, at an offset that the user's key determines.
     fn remind_all(&mut self, cx: &ShardContext, key: CallId, bindings: &Bindings, from: Instant) {
         let sleeping = bindings
-            .phones()
+            .current()
             .into_iter()
             .filter(|binding| can_wake(cx, binding));
         let ids = Vec::from_iter(sleeping.flat_map(|binding| REMINDERS_S.map(|_| binding.id)));
@@ -189,7 +189,7 @@ impl Reminders {
             return;
         }
 
-        let current_bindings = bindings.phones();
+        let current_bindings = bindings.current();
         let spans = current_bindings
             .iter()
             .filter(|binding| can_wake(cx, binding))
@@ -229,7 +229,7 @@ impl Reminders {
                 continue;
             };
             let user = user_of(&bindings);
-            let current_bindings = bindings.phones();
+            let current_bindings = bindings.current();
             extra_reminders.retain(|id| current_bindings.iter().any(|binding| binding.id == *id));
 
             for binding in &current_bindings {

@@ -46,7 +46,7 @@ impl Reconnecting {
         bindings: &Bindings,
         now: Instant,
     ) {
-        for binding in bindings.phones() {
+        for binding in bindings.current() {
             let member = cx.node.view.node(binding.flow.ingress);
             let is_drained = !binding.is_there && member.is_some_and(|member| member.meta.draining);
             if let Some(flow) = binding.flow.id()
@@ -68,7 +68,7 @@ impl Reconnecting {
     ) -> bool {
         let bindings = load_bindings(cx, key, now).unwrap_or_default();
         let user = user_of(&bindings);
-        let current_bindings = bindings.phones();
+        let current_bindings = bindings.current();
         let callee = Callee { user, instance };
         let is_selected = |binding: &&Binding| {
             callee.means(binding) && !proxied::is_superseded(binding, &current_bindings)
@@ -109,7 +109,7 @@ impl Reconnecting {
             };
 
             match bindings
-                .phones()
+                .current()
                 .iter()
                 .find(|binding| binding.flow.id() == Some(flow))
             {

@@ -162,21 +162,24 @@ pub(crate) fn describe(cx: &ShardContext, key: CallId, now: Instant) -> Option<U
         return None; // the user has been removed
     }
 
-    // `phones` returns the current bindings. `flows` gets no key, so a binding's member need not
-    // respond on the shard of any particular record.
-    let summaries = bindings.phones().into_iter().map(|binding| BindingSummary {
-        is_reachable: binding.is_there && cx.flows(None).can_reach(&binding),
-        uri: binding.uri,
-        weight: binding.weight,
-        expires_s: binding.expires_s,
-        routes: binding.routes,
-        member: binding.flow.ingress,
-        transport: binding.flow.transport().uri_name().to_owned(),
-        remote: binding.flow.remote,
-        instance: binding.instance,
-        reg_id: binding.reg_id,
-        agent: binding.agent,
-    });
+    // `flows` gets no key, so a binding's member need not respond on the shard of any particular
+    // record.
+    let summaries = bindings
+        .current()
+        .into_iter()
+        .map(|binding| BindingSummary {
+            is_reachable: binding.is_there && cx.flows(None).can_reach(&binding),
+            uri: binding.uri,
+            weight: binding.weight,
+            expires_s: binding.expires_s,
+            routes: binding.routes,
+            member: binding.flow.ingress,
+            transport: binding.flow.transport().uri_name().to_owned(),
+            remote: binding.flow.remote,
+            instance: binding.instance,
+            reg_id: binding.reg_id,
+            agent: binding.agent,
+        });
     Some(UserSummary {
         key,
         user,

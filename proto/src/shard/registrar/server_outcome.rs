@@ -187,7 +187,7 @@ pub(super) fn forget_unbound(bindings: &mut Bindings) {
         return;
     }
 
-    let bound = Vec::from_iter(bindings.phones().iter().map(proxied::endpoint_id));
+    let bound = Vec::from_iter(bindings.current().iter().map(proxied::endpoint_id));
     let table = &mut bindings.at_servers;
     table.endpoints.retain(|entry| bound.contains(&entry.id));
     if table.endpoints.len() < count {

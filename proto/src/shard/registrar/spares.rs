@@ -167,7 +167,7 @@ impl Spares {
         // Each endpoint is probed through only one of its bindings.
         let mut probed_endpoints = Vec::new();
         let mut probed_bindings = Vec::new();
-        for binding in bindings.phones() {
+        for binding in bindings.current() {
             // The user stays scheduled while it has a binding, even if the endpoint's refresh is
             // late, because only scheduled users are reviewed at a server's next outage.
             review_delays.push(Duration::from_secs(binding.expires_s.into()));

@@ -67,7 +67,7 @@ impl StaleBindings {
             return;
         }
 
-        let current_bindings = bindings.phones();
+        let current_bindings = bindings.current();
         let is_new = |binding: &&Binding| binding.flow == *flow && binding.instance.is_some();
         let Some(new) = current_bindings.iter().find(is_new) else {
             return;

@@ -68,7 +68,7 @@ impl Webhook {
         }
 
         let expiry = bindings
-            .phones()
+            .current()
             .iter()
             .map(|binding| binding.expires_s)
             .min()
@@ -188,7 +188,7 @@ impl Webhook {
 
 fn event(bindings: &Bindings) -> Value {
     let contacts: Vec<Value> = bindings
-        .phones()
+        .current()
         .into_iter()
         .map(|binding| {
             json!({

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use callring_proto::base::time::Instant;
+use callring_proto::cluster::wire;
 use callring_proto::sip::dialog::{has_sdp, origin, sdp_of};
 use callring_proto::sip::framing::{Framed, StreamFramer};
 use callring_proto::sip::sdp::Media;
 use callring_proto::sip::{HeaderName, Message, NameAddr, Params, ResponseBuilder, Uri, Via};
-use callring_proto::wire;
 use callring_testkit::ShardFixture;
 
 use dialled::OutgoingCallDriver;

@@ -10,13 +10,13 @@ use callring_proto::base::ids::{Ballot, CallId, Incarnation, MemberId, NodeId};
 use callring_proto::base::time::Instant;
 use callring_proto::cluster::policy::ReplicateFrom;
 use callring_proto::cluster::view::{MemberInfo, MemberState, View};
-use callring_proto::io::{Input, Output};
-use callring_proto::shard::{Shard, ShardConfig};
-use callring_proto::sip::Message;
-use callring_proto::wire::{
+use callring_proto::cluster::wire::{
     Address, Batch, Ending, Frame, Record, ReservationBatch, ReservationResult, Verdict, Verdicts,
     encode,
 };
+use callring_proto::io::{Input, Output};
+use callring_proto::shard::{Shard, ShardConfig};
+use callring_proto::sip::Message;
 use callring_testkit::{
     CALLER, crlf, link_up, member_info, replication, sealer, shard_config, udp_flow,
 };

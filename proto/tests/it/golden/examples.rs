@@ -6,7 +6,7 @@ use bytes::Bytes;
 use callring_proto::base::flow::{Connection, Flow, TlsIdentity, Transport};
 use callring_proto::base::ids::{Ballot, CallId, Incarnation, MemberId, NodeId};
 use callring_proto::base::quota::{Ban, BanStatus};
-use callring_proto::wire::{
+use callring_proto::cluster::wire::{
     Abstention, Address, AntiEntropySummary, Bans, Batch, Claim, ClaimRejection, Egress, Ending,
     FailureHint, Frame, Gaps, Greeting, HandoverRequest, Hello, HelloRefusal, InviteOutcome,
     Isolated, Keys, Locate, LocateResult, Located, LoginEndpoint, LoginEvent, LoginFailure,

@@ -202,7 +202,7 @@ pub(crate) fn own_metadata(
             })
             .collect(),
         version: version.into(),
-        wire: callring_proto::wire::VERSION,
+        wire: callring_proto::cluster::wire::VERSION,
         shards: config.shards,
         config_hash: config.config_hash,
         load: 0,

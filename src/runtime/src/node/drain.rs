@@ -151,7 +151,7 @@ impl NodeRuntime {
         match self.store.as_ref().and_then(|store| store.problem()) {
             None => tracing::info!(calls, "the calls stay in the store for a restart"),
             Some(problem) => {
-                tracing::warn!(calls, why = problem, "these calls may not be restored")
+                tracing::warn!(calls, why = problem, "these calls may not be restored");
             }
         }
     }

@@ -12,10 +12,10 @@ use callring_proto::base::dns::{Name, Question, RecordType};
 use callring_proto::base::ids::NodeId;
 use callring_proto::base::time::Instant;
 use callring_proto::cluster::view::{MemberState, View};
+use callring_proto::cluster::wire::{self, Address, Frame, Ping};
 use callring_proto::io::{ControlRequest, ControlResponse, Input, Output, Summary};
 use callring_proto::shard::ShardConfig;
 use callring_proto::sip::locator::{SealKey, SealKeys};
-use callring_proto::wire::{self, Address, Frame, Ping};
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
@@ -138,10 +138,10 @@ impl ShardMachine for Echo {
             Input::Peers(_) | Input::PortClosed(_) => {} // the stub has no peers
             Input::ConnectionOpened(_) => self.log.push("opened".into()),
             Input::ConnectionClosed { cause, .. } => {
-                self.log.push(format!("ended {}", cause.as_str()))
+                self.log.push(format!("ended {}", cause.as_str()));
             }
             Input::SendOnConnection { flow, bytes } => {
-                self.outputs.push(Output::Sip { flow, bytes })
+                self.outputs.push(Output::Sip { flow, bytes });
             }
             Input::Control { id: ask, .. } => {
                 let calls_owned = u64::from(self.config.shard);

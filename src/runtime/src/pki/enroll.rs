@@ -153,7 +153,7 @@ async fn admit(
             tracing::info!(target: "callring::audit", %remote, %node, "a node has joined by token");
         }
         Err(reason) => {
-            tracing::warn!(%remote, %node, why = %Escaped(reason), "join request rejected")
+            tracing::warn!(%remote, %node, why = %Escaped(reason), "join request rejected");
         }
     }
     admitted.map(Json).map_err(forbidden)

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use callring_proto::base::ids::{Incarnation, MemberId, NodeId};
-use callring_proto::wire::{Greeting, Hello, HelloRefusal, VERSION};
+use callring_proto::cluster::wire::{Greeting, Hello, HelloRefusal, VERSION};
 use tokio::time::timeout;
 
 use super::fabric::{Fabric, FabricEvent, PendingLink};

@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use callring_proto::base::ids::NodeId;
-use callring_proto::wire::{Greeting, HelloRefusal};
+use callring_proto::cluster::wire::{Greeting, HelloRefusal};
 use tokio::time::timeout;
 
 use super::accept::{own_hello, remote_member};

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use callring_proto::base::ids::{Incarnation, NodeId};
-use callring_proto::wire::{Greeting, HELLO_HEAD_BYTES, Hello, HelloRefusal, VERSION};
+use callring_proto::cluster::wire::{Greeting, HELLO_HEAD_BYTES, Hello, HelloRefusal, VERSION};
 use tokio::time::timeout;
 
 use super::tls;
@@ -65,7 +65,7 @@ pub(super) async fn write(
 pub(super) async fn read(stream: &mut quinn::RecvStream) -> Result<Greeting, HelloError> {
     let stream_error = |error: quinn::ReadExactError| HelloError::Stream(error.to_string());
     let decode_error =
-        |error: callring_proto::wire::DecodeError| HelloError::Stream(error.to_string());
+        |error: callring_proto::cluster::wire::DecodeError| HelloError::Stream(error.to_string());
 
     timeout(HELLO_TIMEOUT, async {
         let mut head = [0; HELLO_HEAD_BYTES];

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use callring_proto::base::ids::MemberId;
 use callring_proto::cluster::membership::Identity;
-use callring_proto::wire;
+use callring_proto::cluster::wire;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::mpsc;
 use tokio::task::{JoinError, JoinSet};

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use callring_proto::base::ids::NodeId;
 use callring_proto::base::time::Instant;
 use callring_proto::cluster::view::View;
-use callring_proto::wire::{Hello, HelloRefusal, VERSION};
+use callring_proto::cluster::wire::{Hello, HelloRefusal, VERSION};
 
 use super::link::{self, CloseCode};
 use super::link_table::LinkTable;

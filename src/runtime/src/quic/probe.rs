@@ -8,7 +8,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use callring_proto::wire::Greeting;
+use callring_proto::cluster::wire::Greeting;
 use tokio::time::timeout;
 
 use super::dial::prefer_tls_failure;

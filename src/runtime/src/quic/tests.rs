@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use callring_proto::base::ids::{Ballot, CallId, Incarnation, MemberId, NodeId};
 use callring_proto::cluster::view::{MemberInfo, MemberState, Metadata, View};
-use callring_proto::wire::{
+use callring_proto::cluster::wire::{
     self, Address, Batch, Frame, Greeting, Hello, Locate, Ping, Record, VERSION,
 };
 use tokio::sync::mpsc;

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use callring_proto::base::flow::Flow;
 use callring_proto::base::ids::MemberId;
 use callring_proto::base::time::Instant;
+use callring_proto::cluster::wire;
 use callring_proto::io::{Input, has_stalled};
-use callring_proto::wire;
 
 use super::coalescing::count_messages;
 use super::outputs::trace;
@@ -128,7 +128,6 @@ impl<M: ShardMachine> ShardLoop<M> {
                     self.machine.handle(now, input);
                 }
                 LocalInput::ReloadApps(apps, done) => {
-                    // `granted` returns the configured quotas.
                     self.memory = MemoryMonitor::new(
                         apps.configured_quotas().and_then(|quotas| quotas.memory_mb),
                     );

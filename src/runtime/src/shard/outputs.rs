@@ -8,9 +8,9 @@ use bytes::Bytes;
 use callring_proto::base::flow::{Connection, Flow};
 use callring_proto::base::ids::MemberId;
 use callring_proto::base::time::Instant;
+use callring_proto::cluster::wire;
 use callring_proto::io::{Input, Output, Step};
 use callring_proto::shard::{Shard, TaskRight};
-use callring_proto::wire;
 
 use super::trace_tap::{Direction, TraceEventKind, TraceTap};
 use super::{EXISTING_CALL_RESERVE, LocalInput, MemberLink, ShardLoop, ShardMachine};

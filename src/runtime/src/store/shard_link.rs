@@ -21,8 +21,8 @@ use std::time::Duration;
 use callring_proto::base::ids::CallId;
 use callring_proto::base::time::Instant;
 use callring_proto::cluster::recovery::{AssessedRecord, encode_change};
+use callring_proto::cluster::wire::Record;
 use callring_proto::shard::Shard;
-use callring_proto::wire::Record;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 

@@ -345,7 +345,7 @@ impl StoreWriter {
                 // Unreadable contents must not be overwritten without a copy.
                 Err(error) if kind == Archive::Unreadable => return Err(error),
                 Err(error) => {
-                    tracing::warn!(%error, "the store's previous contents can't be archived")
+                    tracing::warn!(%error, "the store's previous contents can't be archived");
                 }
             }
             start.archive = None;

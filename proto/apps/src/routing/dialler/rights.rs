@@ -183,7 +183,7 @@ impl<'a> Target<'a> {
             return Ok(leg);
         }
 
-        // A peer that is down is not dialled, unless the INVITE has a flow of its own (`way`). The
+        // A peer that is down is not dialled, unless the INVITE has a flow of its own. The
         // parameter `peer` selects the outbound proxy, if several peers share the host.
         let hop = format!("{};peer={peer}", next_hop_uri(&dial.target, &dial.routes));
         if dial.flow.is_none() && call.is_target_down(&hop) {

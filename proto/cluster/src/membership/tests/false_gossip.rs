@@ -74,7 +74,7 @@ fn only_a_responsive_member_changes_its_incarnation() {
     let victim = identity(&net, 0);
     let next = victim.raised_to(2);
     net.with(1, |node, now| {
-        node.on_frame_from_member(victim.member(), now)
+        node.on_frame_from_member(victim.member(), now);
     });
     inject(&mut net, 1, Message::Gossip, &[Member::alive(next.clone())]);
     assert!(net.view(1).is_live(victim.member()));

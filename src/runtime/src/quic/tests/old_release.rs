@@ -1,6 +1,6 @@
 //! A member that is too old gets no link, and one of release 0.1.2 does.
 
-use callring_proto::wire::HelloRefusal;
+use callring_proto::cluster::wire::HelloRefusal;
 
 use super::*;
 
