@@ -89,9 +89,9 @@ pub use callring_proto::base::peer::Registration;
 pub use callring_proto::base::quota::{Quotas, SourcePinning};
 #[doc(inline)]
 pub use callring_proto::base::task::{Periodic, PeriodicRun};
+// Nodes.
 #[doc(inline)]
-pub use callring_runtime::tasks::Tasks;
-
+pub use callring_proto::io::{CallEnd, Histogram, RejectedRequest, Step, TraceRules};
 // The parts of SIP messages and dialogs.
 #[cfg(feature = "rsip")]
 #[doc(no_inline)]
@@ -108,10 +108,6 @@ pub use callring_proto::sip::{
     CSeq, Field, HeaderName, Host, Malformed, NameAddr, Param, Params, Scheme, SyntaxError, Uri,
     Via,
 };
-
-// Nodes.
-#[doc(inline)]
-pub use callring_proto::io::{CallEnd, Histogram, RejectedRequest, Step, TraceRules};
 #[doc(inline)]
 pub use callring_runtime::connections::{ConnectionCounts, ConnectionInfo, StreamStats};
 #[doc(inline)]
@@ -130,6 +126,8 @@ pub use callring_runtime::quic::FabricError;
 pub use callring_runtime::shard::{TraceEvent, TraceEventKind};
 #[doc(inline)]
 pub use callring_runtime::stats::{FabricStats, FabricTotals, LinkStats, NodeStats};
+#[doc(inline)]
+pub use callring_runtime::tasks::Tasks;
 #[doc(inline)]
 pub use callring_runtime::util::Dscp;
 #[cfg(feature = "server")]

@@ -33,8 +33,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-
 use callring_base::dns::{Question, Reply};
 use callring_base::flow::Flow;
 use callring_base::ids::{CallId, MemberId};
@@ -55,6 +53,7 @@ pub use duties::{DutyKind, DutyState, DutySummary};
 pub use registrations::{
     BindingSummary, MissingRegistration, SubscriptionSummary, UserFilter, UserSummary,
 };
+use serde::{Deserialize, Serialize};
 pub use sources::{CallCounts, NewCallCounts, SourceSummary, SourcesSummary};
 pub use trace::{RejectedRequest, Step, TraceRules};
 

@@ -6,21 +6,21 @@
 
 use std::collections::BTreeMap;
 
-use callring_proto::io::Histogram;
-use callring_runtime::config_reader::Setting;
-use serde::{Deserialize, Serialize};
-
-pub use crate::registrar::admin::{Contact, Registration, RegistrationsResponse};
-pub use crate::registrar::subscriptions::{Subscription, SubscriptionsResponse};
-pub use crate::trace::admin::{TraceResponse, TracedCall};
 pub use callring_media::admin::{MediaEngine, MediaEnginesResponse};
 pub use callring_media::conference::control::{
     Conference, ConferenceParticipant, ConferencesResponse,
 };
 pub use callring_media::stream::StreamRow;
+use callring_proto::io::Histogram;
 pub use callring_proto::io::MissingRegistration;
+use callring_runtime::config_reader::Setting;
 pub use callring_runtime::http::server::ErrorResponse;
 pub use callring_runtime::service_errors::CallError;
+use serde::{Deserialize, Serialize};
+
+pub use crate::registrar::admin::{Contact, Registration, RegistrationsResponse};
+pub use crate::registrar::subscriptions::{Subscription, SubscriptionsResponse};
+pub use crate::trace::admin::{TraceResponse, TracedCall};
 
 /// The overall health of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -18,11 +18,10 @@ use callring_runtime::quic::LinkLoss;
 use callring_runtime::service_errors::FailingService;
 use callring_webhooks::AppStats;
 
+pub(crate) use self::report::Finding;
 use self::report::Report;
 use super::api::{Member, Peer, State, Verdict};
 use super::summaries::NodeSummary;
-
-pub(crate) use self::report::Finding;
 
 /// The observations on which the diagnosis is based.
 #[derive(Clone, Debug, Default)]

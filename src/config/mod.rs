@@ -47,17 +47,20 @@ use callring_apps::routing::{DryRun, TestCall};
 use callring_proto::app::Apps;
 use callring_proto::cluster::policy::Replication;
 use callring_proto::cluster::view::Role;
+pub use callring_runtime::config_reader::address::is_dns_label;
+#[doc(hidden)]
+pub use callring_runtime::config_reader::first_of;
 use callring_runtime::config_reader::toml_reader;
+pub use callring_runtime::config_reader::{Place, Problem, Problems, Setting};
 use callring_runtime::http::server::listeners::Loopback;
 use callring_runtime::node::{
     ClusterConfig, MembershipPreset, NodeConfig, Placement, SipLimits, SipListener,
 };
 use callring_runtime::pki::Identity;
+pub use callring_runtime::store::config::StoreConfig;
 use callring_runtime::util::Dscp;
+pub use callring_webhooks::config::RemoteConfig;
 use callring_webhooks::http_client_config::HttpConfig;
-
-use self::raw::RawConfig;
-use crate::trace::TraceConfig;
 
 pub use self::admin::Admin;
 pub use self::app::{AppConfig, AppKind};
@@ -68,17 +71,13 @@ pub use self::flags::Flags;
 pub(crate) use self::logging::targets as log_targets;
 pub use self::peer_credentials::PeerLogin;
 pub use self::periodic::TaskConfig;
+use self::raw::RawConfig;
 #[doc(hidden)]
 pub use self::shared_settings::differing_settings;
 pub(crate) use self::show::without_secrets;
 pub use crate::cdr::CdrConfig;
 pub use crate::registrar::config::UsersFile;
-pub use callring_runtime::config_reader::address::is_dns_label;
-#[doc(hidden)]
-pub use callring_runtime::config_reader::first_of;
-pub use callring_runtime::config_reader::{Place, Problem, Problems, Setting};
-pub use callring_runtime::store::config::StoreConfig;
-pub use callring_webhooks::config::RemoteConfig;
+use crate::trace::TraceConfig;
 
 /// The full example with every key and its default, which `callring config example` prints.
 pub const EXAMPLE: &str = include_str!("../../deploy/callring.toml");

@@ -5,7 +5,6 @@ use std::fmt;
 use std::time::Duration;
 
 use callring_webhooks::audio::pcm::RATE;
-
 pub(super) use callring_webhooks::audio::pcm::tone;
 
 /// The detectable tones in Hz. They form a major chord and can be distinguished within 20 ms.

@@ -33,13 +33,12 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::buffer::TraceBuffer;
-use self::entry::EntryId;
-use self::hep::{HepExporter, HepPassword};
-
 pub use self::buffer::{EntryQuery, TraceFilter, latest};
 pub use self::config::TraceConfig;
+use self::entry::EntryId;
 pub use self::entry::{End, Entry, EntryKind, LegEnd, Packet, now_us};
 pub use self::failures::{Failure, FailuresResponse};
+use self::hep::{HepExporter, HepPassword};
 
 /// The maximum number of events queued by the shards. Further events are dropped, and counted in
 /// `callring_traces_dropped_total`.

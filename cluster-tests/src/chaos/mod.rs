@@ -19,15 +19,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::{Duration, Instant};
 
+pub use attack::{siege, soak};
 use callring::admin::api::{Status, StatusResponse};
 use callring::tools::percentiles::Latencies;
 use callring_observer::Check;
-
-use crate::load::{CallLoad, LoadStats};
-use crate::test_cluster::{Impairment, Network, TestCluster};
-use crate::util::print_note;
-
-pub use attack::{siege, soak};
 pub use count::count;
 pub use hold::hold;
 pub use join::join;
@@ -35,6 +30,10 @@ pub use partition::partition;
 pub use rolling::rolling;
 pub use sites::{sites, sites_with};
 pub use takeover::{takeover, zones};
+
+use crate::load::{CallLoad, LoadStats};
+use crate::test_cluster::{Impairment, Network, TestCluster};
+use crate::util::print_note;
 
 /// The wire rules that may be broken on an overloaded machine. There, a member without CPU for tens
 /// of milliseconds counts as silent, and other members send on its behalf from their own addresses.

@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use callring::tools::percentiles::Latencies;
 use serde::{Deserialize, Serialize};
-
 pub use user_agent::user;
 pub use worker::run_worker;
 

@@ -18,12 +18,12 @@ use callring_proto::base::time::{Duration, Instant};
 use callring_proto::io::{ControlRequest, FlowEnd, Input, Output};
 use callring_proto::sip::locator::Sealer;
 use callring_proto::sip::{Message, Method, ResponseBuilder};
+use callring_sim::scripted::sealer;
 
 use super::comparison::{CallComparison, ReplayTrace, TimedMessage, seconds};
 use super::id_map::{IdMap, PASSWORD, credentials_of, hash_of, parameters};
 use super::nodes::ReplayCluster;
 use super::time;
-use callring_sim::scripted::sealer;
 
 /// How long an input waits for the outputs that preceded it in the capture, blocking later inputs
 /// of its call.

@@ -21,16 +21,6 @@ mod source;
 
 pub use application::App;
 pub use call::{Call, CallContext, Command, InDialogRequest, RedialStage, TimerId};
-pub use erased::{AnyApp, AppStateError};
-pub use event::Event;
-pub use peer_table::{PeerLimitExceeded, PeerTable, PeerTarget};
-#[doc(hidden)]
-pub use registry::ProxyRoute;
-pub use registry::{AppSelection, Apps, Choose, OutOfDialogRoute, PlacementHint, RegistrarUrls};
-pub use shared_record::{SharedName, SharedRecord, SharedVersion};
-pub use signal::{FlowLost, Phones, Signal};
-pub use source::Source;
-
 pub use callring_base::cdr::CdrSink;
 pub use callring_base::error::{BoxError, OriginateError, SignalError, SignalRejection};
 pub use callring_base::minority::MinorityPolicy;
@@ -45,3 +35,12 @@ pub use callring_sip::leg::{Dial, HangupOptions, Leg, Reliability, Reply};
 pub use callring_sip::message::Message;
 pub use callring_sip::method::Method;
 pub use callring_sip::registrar::{Binding, Callee, RegistrationLimits};
+pub use erased::{AnyApp, AppStateError};
+pub use event::Event;
+pub use peer_table::{PeerLimitExceeded, PeerTable, PeerTarget};
+#[doc(hidden)]
+pub use registry::ProxyRoute;
+pub use registry::{AppSelection, Apps, Choose, OutOfDialogRoute, PlacementHint, RegistrarUrls};
+pub use shared_record::{SharedName, SharedRecord, SharedVersion};
+pub use signal::{FlowLost, Phones, Signal};
+pub use source::Source;

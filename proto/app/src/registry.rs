@@ -15,6 +15,7 @@ use callring_base::task::Periodic;
 use callring_sip::Message;
 use callring_sip::digest::Login;
 use callring_sip::htdigest::Users;
+use callring_sip::method::Method;
 use callring_sip::registrar::RegistrationLimits;
 
 use crate::application::App;
@@ -22,8 +23,6 @@ use crate::call::Command;
 use crate::erased::AnyApp;
 use crate::pbx_rules::PbxRules;
 use crate::source::Source;
-
-use callring_sip::method::Method;
 
 /// Looks up our digest credentials for a remote party.
 type Logins = dyn Fn(Source<'_>) -> Option<Arc<Login>> + Send + Sync;

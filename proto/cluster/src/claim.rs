@@ -13,6 +13,10 @@
 //!
 //! `cx.breaks(..)` is fault injection by tests, and is always false in a release.
 
+use callring_base::ids::{Ballot, CallId, MemberId};
+use callring_base::limits::T1_X64;
+use callring_base::time::{Duration, Instant};
+
 use crate::context::{ClusterContext, ENDED, MemberShard, ReleaseMark};
 use crate::message_queue::{MessageQueue, WAIT_MAX};
 use crate::owner::OwnedCall;
@@ -20,9 +24,6 @@ use crate::records::{ClaimStatus, PendingClaim, Recipients, RecordTable, Replica
 use crate::sabotage::Break;
 use crate::wire::{ClaimRejection, Frame, Promise, RejectionReason, TakeOver};
 use crate::work_queue::Work;
-use callring_base::ids::{Ballot, CallId, MemberId};
-use callring_base::limits::T1_X64;
-use callring_base::time::{Duration, Instant};
 
 /// The delay before a former owner retries a rejected claim.
 const CLAIM_RETRY_DELAY: Duration = Duration::from_secs(1);

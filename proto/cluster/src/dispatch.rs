@@ -8,6 +8,12 @@
 
 use std::sync::Arc;
 
+use callring_base::ids::{CallId, MemberId, NodeId};
+use callring_base::limits::T1_X64;
+use callring_base::map::KeyedState;
+use callring_base::rng::Rng;
+use callring_base::time::{Duration, Instant};
+
 use crate::claim::ClaimHandler;
 use crate::context::stall::{GracePeriod, RECONNECT_TIME, StallCheck};
 use crate::context::{ClusterContext, ClusterTimer, MemberShard, ViewChange};
@@ -29,11 +35,6 @@ use crate::wire::{
     Address, Forwarded, Frame, NotOwner, Pong, Promise, Relay, RelayPayload, ReservationResult,
 };
 use crate::work_queue::Work;
-use callring_base::ids::{CallId, MemberId, NodeId};
-use callring_base::limits::T1_X64;
-use callring_base::map::KeyedState;
-use callring_base::rng::Rng;
-use callring_base::time::{Duration, Instant};
 
 /// A datagram from a member that has owed a reply for this long, beyond its round-trip time, has
 /// waited in the link, and its call may have another owner now. It is dropped. A sender that still

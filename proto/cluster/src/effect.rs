@@ -4,13 +4,13 @@
 //! holds until the state behind it is replicated.
 
 use bytes::Bytes;
+use callring_base::flow::Flow;
+use callring_base::ids::{Ballot, CallId, MemberId};
+use callring_base::time::{Duration, Instant};
 
 use crate::wire::{
     Address, Egress, Frame, Record, RelayPayload, ReservationResult, SignalAnswer, Submit,
 };
-use callring_base::flow::Flow;
-use callring_base::ids::{Ballot, CallId, MemberId};
-use callring_base::time::{Duration, Instant};
 
 /// An action for the shard to perform. `HeldOutput` is the type of the outputs held at the gate,
 /// and is opaque to the cluster layer.

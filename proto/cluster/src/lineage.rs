@@ -11,12 +11,12 @@
 //! It is an extension field of the record. A call that has had one owner and no absent replica has
 //! none.
 
+use callring_base::extension::{Extensions, Tag};
+use callring_base::ids::{Ballot, MemberId, Version};
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
 use crate::wire::{PLACEHOLDER_OWNER, Record};
-use callring_base::extension::{Extensions, Tag};
-use callring_base::ids::{Ballot, MemberId, Version};
 
 /// The tag of the lineage among a record's extension fields.
 const TAG: Tag = 1;

@@ -27,7 +27,10 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use callring_base::ids::{Incarnation, MemberId, NodeId};
+use callring_base::rng::Rng;
 use callring_base::sort::DynSort as _;
+use callring_base::time::{Duration, Instant};
 use foca::{Foca, Member, NoCustomBroadcast, State, Timer};
 
 pub use self::config::{GOSSIP_BYTES_MAX, MembershipConfig};
@@ -38,9 +41,6 @@ use self::roster::{Collision, Roster};
 use super::context::stall::RECONNECT_TIME;
 use super::sabotage::Sabotage;
 use super::view::{MemberState, Metadata, View};
-use callring_base::ids::{Incarnation, MemberId, NodeId};
-use callring_base::rng::Rng;
-use callring_base::time::{Duration, Instant};
 
 /// The maximum number of bytes that foca may put in a datagram.
 const SWIM_BYTES_MAX: NonZeroUsize = NonZeroUsize::new(GOSSIP_BYTES_MAX - 1).unwrap();

@@ -6,11 +6,11 @@
 //! owner a record that it has discarded (PROTOCOL.md rules 22 and 29).
 
 use bytes::Bytes;
-
-use crate::wire::RelayPayload;
 use callring_base::ids::MemberId;
 use callring_base::limits::QUEUED_INPUTS_PER_CALL_MAX;
 use callring_base::time::{Duration, Instant};
+
+use crate::wire::RelayPayload;
 
 /// How long a message waits for its call's owner. It is then dropped without a response.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(8);

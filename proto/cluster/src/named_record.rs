@@ -9,10 +9,10 @@ use std::fmt;
 use std::hash::Hasher as _;
 
 use bytes::Bytes;
+use callring_base::ids::CallId;
 use siphasher::sip::SipHasher13;
 
 use crate::wire::MergeRequest;
-use callring_base::ids::CallId;
 
 /// How much later than the owner a replica may see a state expire, because of transit delays. The
 /// owner keeps an expired record for half as long.

@@ -8,6 +8,10 @@
 //!
 //! `cx.breaks(..)` is fault injection by tests, and is always false in a release.
 
+use callring_base::ids::{Ballot, CallId};
+use callring_base::limits::T1_X64;
+use callring_base::time::Instant;
+
 use crate::context::{ClusterContext, MemberShard};
 use crate::effect::Effect;
 use crate::owner::YieldCause;
@@ -15,9 +19,6 @@ use crate::records::{RecordTable, Replica, Role};
 use crate::sabotage::Break;
 use crate::wire::ReplicationAck;
 use crate::work_queue::Work;
-use callring_base::ids::{Ballot, CallId};
-use callring_base::limits::T1_X64;
-use callring_base::time::Instant;
 
 /// Handles owned calls, with access to the context and the record table.
 #[derive(Debug)]

@@ -11,13 +11,13 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use callring_base::cdr::CdrSink;
+use callring_base::ids::{MemberId, NodeId};
 use callring_base::sort::DynSort as _;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
 use super::ring::{Ring, WEIGHT_DEFAULT};
-use callring_base::cdr::CdrSink;
-use callring_base::ids::{MemberId, NodeId};
 
 /// A member's state in the membership protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -590,9 +590,10 @@ fn choose<'a, P: PartialEq>(
 
 #[cfg(test)]
 mod tests {
+    use callring_base::ids::Incarnation;
+
     use super::*;
     use crate::test_fixtures::alive;
-    use callring_base::ids::Incarnation;
 
     fn id(node: u64, number: u32) -> MemberId {
         MemberId {

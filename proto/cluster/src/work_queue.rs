@@ -21,9 +21,10 @@
 //! another member may have started the call again, and the arbiters must be asked once more (SIP.md
 //! S3.9).
 
-use crate::message_queue::{MessageQueue, RoutedMessage};
 use callring_base::ids::{Ballot, CallId, MemberId};
 use callring_base::time::Instant;
+
+use crate::message_queue::{MessageQueue, RoutedMessage};
 
 /// Work that one handler has queued for another.
 #[derive(Debug)]

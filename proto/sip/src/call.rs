@@ -15,7 +15,11 @@ mod takeover;
 
 use std::sync::Arc;
 
+use callring_base::flow::Flow;
+use callring_base::limits::LEGS_PER_CALL_MAX;
+use callring_base::time::Instant;
 use serde::{Deserialize, Serialize};
+pub use takeover::PendingLeg;
 
 use super::dialog::{Dialog, DialogState};
 use super::digest::{ChallengeOutcome, Login};
@@ -26,11 +30,6 @@ use super::leg::{
 };
 use super::message::Message;
 use super::transaction::key::TransactionKey;
-use callring_base::flow::Flow;
-use callring_base::limits::LEGS_PER_CALL_MAX;
-use callring_base::time::Instant;
-
-pub use takeover::PendingLeg;
 
 /// A leg with its ID.
 #[derive(Clone, Debug)]

@@ -10,11 +10,11 @@
 //! returns through `Leg::emit`, and only then do its transaction's timers start.
 
 use bytes::Bytes;
+use callring_base::flow::Flow;
 use serde::{Deserialize, Serialize};
 
 use super::message::Message;
 use super::method::Method;
-use callring_base::flow::Flow;
 
 /// Identifies a server transaction of a leg. The application uses it to respond, and it remains
 /// valid when another cluster member takes the call over.

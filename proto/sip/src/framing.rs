@@ -9,14 +9,14 @@
 //! datagram.
 
 use bytes::{Buf as _, Bytes, BytesMut};
+use callring_base::limits::{SIP_MESSAGE_BYTES_MAX, STREAM_ASSEMBLY};
+use callring_base::time::Instant;
 use memchr::memmem;
 
 use super::message::Message;
 use super::method::Method;
 use super::parse;
 use super::write::ResponseBuilder;
-use callring_base::limits::{SIP_MESSAGE_BYTES_MAX, STREAM_ASSEMBLY};
-use callring_base::time::Instant;
 
 const CRLF: &[u8] = b"\r\n";
 /// The end of the last header line, and the empty line after it.
@@ -237,8 +237,9 @@ impl StreamFramer {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use callring_base::time::Duration;
+
+    use super::*;
 
     const NOW: Instant = Instant::from_nanos(1_000_000_000);
 

@@ -30,14 +30,14 @@ use std::hash::Hasher as _;
 
 use aes_siv::KeyInit as _;
 use aes_siv::siv::Aes128Siv;
+use callring_base::ids::{CallId, NodeId};
+use callring_base::rng::Rng;
 use data_encoding::BASE32_NOPAD_NOCASE as BASE32;
 use rand::Rng as _;
 use siphasher::sip::SipHasher24;
 use siphasher::sip128::{Hasher128 as _, SipHasher24 as SipHasher24x128};
 
 use super::transaction::key::{COOKIE, id_of_branch};
-use callring_base::ids::{CallId, NodeId};
-use callring_base::rng::Rng;
 
 /// The length of a sealed tag.
 pub const TAG_CHARS: usize = 64;
@@ -453,8 +453,9 @@ fn from_text<const N: usize>(text: &str) -> Option<[u8; N]> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use callring_base::rng::from_seed;
+
+    use super::*;
 
     const LEG: &[u8] = b"a84b4c76e66710@pc33.example.com";
     const LOCATOR: Locator = Locator {

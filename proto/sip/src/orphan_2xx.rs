@@ -12,6 +12,7 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+use callring_base::flow::Flow;
 
 use super::dialog::{Dialog, next_hop, next_hop_of, request_flow};
 use super::digest::{DigestClient, SignedRequest};
@@ -20,7 +21,6 @@ use super::message::Message;
 use super::method::Method;
 use super::nat::is_callee_behind_nat;
 use super::write::RequestBuilder;
-use callring_base::flow::Flow;
 
 /// The ACK and BYE that end the dialog of an orphaned 2xx, to be sent in that order.
 #[derive(Clone, Debug, PartialEq, Eq)]

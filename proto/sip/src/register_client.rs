@@ -13,6 +13,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use callring_base::flow::Flow;
+use callring_base::peer::Registration;
+use callring_base::time::{Duration, Instant};
 
 use crate::digest::{ChallengeOutcome, DigestClient, Login, SignedRequest};
 use crate::header::{HeaderName, NameAddr};
@@ -22,9 +25,6 @@ use crate::resolve::retry_after;
 use crate::transaction::timer::after;
 use crate::uri::Uri;
 use crate::write::RequestBuilder;
-use callring_base::flow::Flow;
-use callring_base::peer::Registration;
-use callring_base::time::{Duration, Instant};
 
 /// The range within which the backoff doubles.
 #[derive(Clone, Copy)]

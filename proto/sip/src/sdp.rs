@@ -11,10 +11,9 @@ use std::fmt::Write as _;
 use std::hash::Hasher as _;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use siphasher::sip::SipHasher24;
-
 pub use codec::Codec;
 use parse::{MediaSection, SessionDescription};
+use siphasher::sip::SipHasher24;
 
 use super::dialog::body::find_sdp;
 use super::leg::Reply;

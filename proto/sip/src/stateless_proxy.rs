@@ -5,11 +5,11 @@ use std::borrow::Cow;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+use callring_base::flow::Flow;
 
 use super::header::{HeaderName, Via};
 use super::message::{Field, Message};
 use super::write::{BuildError, RequestBuilder, ResponseBuilder, response_target};
-use callring_base::flow::Flow;
 
 /// The routing information for forwarding a request.
 #[derive(Clone, Debug)]

@@ -10,14 +10,13 @@ mod response;
 use std::borrow::Cow;
 use std::net::SocketAddr;
 
+use callring_base::limits;
+pub use request::{RequestBuilder, ack_of, cancel_of};
+pub use response::ResponseBuilder;
 use smallvec::SmallVec;
 
 use super::header::{HeaderName, Via};
 use super::scan;
-use callring_base::limits;
-
-pub use request::{RequestBuilder, ack_of, cancel_of};
-pub use response::ResponseBuilder;
 
 /// Why a message could not be built from the given values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -6,13 +6,13 @@
 //! Statistics and listings cover only that shard.
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-
-use super::{DutySummary, MissingRegistration, SourcesSummary, UserFilter, UserSummary};
 use callring_base::error::{OriginateError, SignalError};
 use callring_base::ids::{CallId, MemberId, NodeId, Version};
 use callring_base::quota::Net;
 use callring_base::time::Duration;
+use serde::{Deserialize, Serialize};
+
+use super::{DutySummary, MissingRegistration, SourcesSummary, UserFilter, UserSummary};
 
 /// A management query or command for a shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,10 +2,9 @@
 
 use std::net::SocketAddr;
 
-use serde::{Deserialize, Serialize};
-
 use callring_base::ids::{CallId, MemberId, NodeId, Version};
 use callring_sip::registrar::proxied::bare_user;
+use serde::{Deserialize, Serialize};
 
 /// Selects the users to list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

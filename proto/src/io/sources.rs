@@ -1,8 +1,7 @@
 //! Per-source traffic statistics and call counts of a shard.
 
-use serde::{Deserialize, Serialize};
-
 use callring_base::quota::{Ban, Net};
+use serde::{Deserialize, Serialize};
 
 /// The response to [`ControlRequest::Sources`](super::ControlRequest::Sources).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

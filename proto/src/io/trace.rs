@@ -6,10 +6,9 @@
 
 use std::net::SocketAddr;
 
-use serde::{Deserialize, Serialize};
-
 use callring_base::ids::{CallId, Version};
 use callring_base::reason::Reason;
+use serde::{Deserialize, Serialize};
 
 /// Selects the calls to trace: those that match any field. The default matches none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,15 +9,16 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::common::{QueuedCdr, RunId};
-use super::context::ShardContext;
-use crate::io::{CdrSinkSummary, Output};
 use callring_app::Apps;
 use callring_base::cdr::{CdrReceipt, CdrSink};
 use callring_base::ids::CallId;
 use callring_base::limits::CDRS_PENDING_MAX;
 use callring_base::task::{Task, TaskOutcome, TaskRun};
 use callring_base::time::{Duration, Instant};
+
+use super::common::{QueuedCdr, RunId};
+use super::context::ShardContext;
+use crate::io::{CdrSinkSummary, Output};
 
 /// The key of the delivery tasks. No call or named record has this key.
 pub(crate) const CDR_TASKS: CallId = CallId {

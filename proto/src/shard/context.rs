@@ -8,18 +8,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use super::admission::{Admission, AdmissionControl};
-use super::auth::{AuthState, Authenticator};
-use super::common::{
-    GatedCluster, Identifiers, LocalNode, Outbox, SentReports, ShardStats, forward, label,
-};
-use super::config::ShardConfig;
-use super::trace::Tracer;
-use super::transport::{
-    DnsLookups, FlowSelector, InboundRequest, Sender, TransportLayer, note_final_response,
-};
-use crate::io::{ControlRequest, Input, Output, Step};
 use callring_app::{Apps, FlowLost, PeerTable};
 use callring_base::flow::Flow;
 use callring_base::ids::{CallId, MemberId};
@@ -35,6 +23,18 @@ use callring_cluster::wire::{self, Frame};
 use callring_sip::htdigest::Users;
 use callring_sip::locator::Locator;
 use callring_sip::message::Message;
+
+use super::admission::{Admission, AdmissionControl};
+use super::auth::{AuthState, Authenticator};
+use super::common::{
+    GatedCluster, Identifiers, LocalNode, Outbox, SentReports, ShardStats, forward, label,
+};
+use super::config::ShardConfig;
+use super::trace::Tracer;
+use super::transport::{
+    DnsLookups, FlowSelector, InboundRequest, Sender, TransportLayer, note_final_response,
+};
+use crate::io::{ControlRequest, Input, Output, Step};
 
 /// The request id of a signal that expects no response.
 pub(crate) const NO_REPLY: u64 = 0;

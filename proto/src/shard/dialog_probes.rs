@@ -10,9 +10,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::common::earliest;
-use super::context::ShardContext;
-use super::stored;
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
 use callring_base::limits::{REFRESH_PACE, T1_X64};
@@ -24,6 +21,10 @@ use callring_sip::message::Message;
 use callring_sip::method::Method;
 use callring_sip::orphan_2xx::request_in;
 use callring_sip::transaction::client_non_invite::ClientNonInvite;
+
+use super::common::earliest;
+use super::context::ShardContext;
+use super::stored;
 
 /// The OPTIONS transaction in one dialog.
 struct Request {

@@ -6,12 +6,12 @@
 //! sender has put its [`owner_hint`] in its Via.
 
 use bytes::Bytes;
-
-use crate::shard::context::ShardContext;
 use callring_base::flow::Flow;
 use callring_cluster::wire::Submit;
 use callring_sip::locator::owner_hint;
 use callring_sip::message::Message;
+
+use crate::shard::context::ShardContext;
 
 /// Precedes a response in a `Submit` frame, which distinguishes it from a request.
 const RESPONSE_MARK: &[u8] = b"\0";

@@ -10,14 +10,6 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-
-use super::auth::LookupStatus;
-use super::call_state::{ActiveCall, IndexEntry, PendingSetup, SendBudget, SourceHash};
-use super::calls::{CallTable, DeniedCall};
-use super::context::ShardContext;
-use crate::io::Step;
-use crate::shard::common::codec;
 use callring_app::{AnyApp, Source};
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
@@ -33,6 +25,14 @@ use callring_sip::leg::reply_flow;
 use callring_sip::message::Message;
 use callring_sip::transaction::key::TransactionKey;
 use callring_sip::write::ResponseBuilder;
+use serde::{Deserialize, Serialize};
+
+use super::auth::LookupStatus;
+use super::call_state::{ActiveCall, IndexEntry, PendingSetup, SendBudget, SourceHash};
+use super::calls::{CallTable, DeniedCall};
+use super::context::ShardContext;
+use crate::io::Step;
+use crate::shard::common::codec;
 
 /// An INVITE that may start a call.
 pub(crate) struct InitialInvite {

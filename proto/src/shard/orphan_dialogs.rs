@@ -11,9 +11,6 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-
-use super::common::position_key;
-use super::context::ShardContext;
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
 use callring_base::limits::{ORPHAN_BYES_MAX, T1, T1_X64};
@@ -28,6 +25,9 @@ use callring_sip::orphan_2xx::{ack_and_bye, bye_in, bye_with_credentials};
 use callring_sip::transaction::Action;
 use callring_sip::transaction::client_non_invite::ClientNonInvite;
 use callring_sip::transaction::key::TransactionKey;
+
+use super::common::position_key;
+use super::context::ShardContext;
 
 /// The CSeq numbers that a repeated BYE skips, so that it is above the first BYE and above the
 /// requests of any other owner of the call.

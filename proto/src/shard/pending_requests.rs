@@ -3,14 +3,15 @@
 
 use std::collections::BTreeMap;
 
-use super::common::Requester;
-use super::context::ShardContext;
-use super::originate;
-use crate::io::ControlResponse;
 use callring_base::error::{OriginateError, SignalError};
 use callring_base::ids::CallId;
 use callring_base::time::{Duration, Instant};
 use callring_cluster::wire::{RelayPayload, SignalAnswer};
+
+use super::common::Requester;
+use super::context::ShardContext;
+use super::originate;
+use crate::io::ControlResponse;
 
 /// How long a signal may take to find its call, or an originated call to be replicated.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

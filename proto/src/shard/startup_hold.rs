@@ -2,9 +2,10 @@
 //!
 //! The node's previous incarnation may have accepted calls that only those members know of.
 
-use super::context::ShardContext;
 use callring_base::time::{Duration, Instant};
 use callring_cluster::recovery::RecoveryState;
+
+use super::context::ShardContext;
 
 /// While a restarted member waits for the others before it restores calls from its store, the hold
 /// is extended by this much at a time.

@@ -3,8 +3,6 @@
 
 use std::sync::Arc;
 
-use super::common::{GatedCluster, GatedOutput, position_key};
-use crate::io::{Step, TraceRules};
 use callring_app::{Apps, PeerTable};
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
@@ -12,6 +10,9 @@ use callring_base::time::{Duration, micros};
 use callring_cluster::view::View;
 use callring_sip::locator::Sealer;
 use callring_sip::message::Message;
+
+use super::common::{GatedCluster, GatedOutput, position_key};
+use crate::io::{Step, TraceRules};
 
 /// The maximum number of characters of a Reason header field in a trace event.
 const REASON_CHARS: usize = 80;

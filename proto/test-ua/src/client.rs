@@ -4,15 +4,16 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use callring_sip::digest::ChallengeOutcome;
+use callring_sip::write::ack_of;
+use callring_sip::{HeaderName, Message, Method};
+
 use super::agent::Agent;
 use super::call::{AckRule, Call, CallNo, CallState, End};
 use super::messages;
 use super::transaction::{
     ClientTransaction, FinalResponse, Outcome, SentAck, TransactionNo, client_key,
 };
-use callring_sip::digest::ChallengeOutcome;
-use callring_sip::write::ack_of;
-use callring_sip::{HeaderName, Message, Method};
 
 impl Agent {
     /// Handles a response, and returns the call that it belongs to.

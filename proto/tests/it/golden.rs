@@ -11,9 +11,8 @@ use callring_proto::base::rng;
 use callring_proto::cluster::wire::{
     DecodeError, Greeting, HEADER_BYTES, HELLO_HEAD_BYTES, VERSION, decode, encode,
 };
-use rand::RngExt as _;
-
 use examples::{ADDRESS, frames, greetings, record};
+use rand::RngExt as _;
 
 fn folder(version: u8) -> PathBuf {
     let goldens = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use callring_proto::app::Apps;
+pub use callring_proto::base::flow::Transport;
 use callring_proto::cluster::membership::MembershipConfig;
 use callring_proto::cluster::policy::Replication;
 use callring_proto::cluster::view::Role;
@@ -16,8 +17,6 @@ use crate::pki::{Identity, Pki};
 use crate::store::StoreOptions;
 use crate::tasks::Tasks;
 use crate::util::Dscp;
-
-pub use callring_proto::base::flow::Transport;
 
 /// The configuration of a node. [`Node::start`](crate::node::Node::start) checks what depends on
 /// the machine, such as whether addresses can be bound and certificates are usable.

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+pub use args::TestCallArgs;
 use attempt::CallAttempt;
 use callring_proto::sip::resolve::Target;
 use callring_test_ua::Invitation;
@@ -26,8 +27,6 @@ use script::CallScript;
 use super::output::Printer;
 use super::{EXIT_INTERRUPTED, ToolError, exit_code, watch_signals};
 use crate::config::Env;
-
-pub use args::TestCallArgs;
 
 /// How long a CANCEL may take, and a BYE after a signal.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -13,7 +13,6 @@ use callring_runtime::config_reader::{Section, Sourced, Validator};
 use serde_json::{Value, json};
 
 use self::pin_entry::PinEntry;
-
 pub(crate) use self::pin_entry::PinTally;
 
 const PIN_DIGITS_MAX: usize = 32;

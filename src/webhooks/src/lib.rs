@@ -59,24 +59,23 @@ use callring_runtime::util::locked;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+pub use self::bot_url::BotUrl;
 use self::cluster_sync::{Advertisements, ClusterSync};
 use self::concurrency_limit::{ConcurrencyLimit, RUNS_MAX};
 use self::conference::PinTally;
 use self::config::RemoteConfig;
+pub use self::deliver::EXCHANGE_TARGET;
 use self::endpoints::Endpoints;
 use self::health::CircuitBreaker;
 use self::pool::WorkerPool;
 use self::signing::Secrets;
+pub use self::signing::auth_token_warning;
 use self::speech::recogniser::RecogniserLimits;
+pub use self::stats::AppStats;
 use self::stats::{DeliveryCounters, StreamCounters};
 use self::twiml::Twiml;
-use self::watchers::Watchers;
-
-pub use self::bot_url::BotUrl;
-pub use self::deliver::EXCHANGE_TARGET;
-pub use self::signing::auth_token_warning;
-pub use self::stats::AppStats;
 pub use self::twiml::config::default_account_sid;
+use self::watchers::Watchers;
 pub use self::webhook_client::WebhookClient;
 pub use self::webhook_client::basic_authorization;
 

@@ -4,7 +4,6 @@
 use callring::config::{Config, Env, Flags};
 use callring_proto::app::{Login, Method};
 use callring_proto::sip::ResponseBuilder;
-
 use callring_testkit::invite_to;
 use callring_testkit::{ANSWER, B2buaFixture, CALLEE, OFFER, SECOND};
 

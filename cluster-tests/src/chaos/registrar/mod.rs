@@ -9,6 +9,9 @@ use std::time::{Duration, Instant};
 
 use callring::tools::cluster::TempDir;
 use callring_proto::base::limits::T1_X64;
+pub use cost::{cpu, memory};
+pub use faults::{kills, roll, storm};
+pub use handshakes::handshakes;
 
 use super::Report;
 use crate::register_load::{
@@ -17,10 +20,6 @@ use crate::register_load::{
 use crate::test_cluster::{Network, NodeSpec, TestCluster};
 use crate::util::wait_until;
 use crate::{certificate, domain};
-
-pub use cost::{cpu, memory};
-pub use faults::{kills, roll, storm};
-pub use handshakes::handshakes;
 
 const NODES: usize = 3;
 /// The time within which every user must again have one owner and a replica.

@@ -1,8 +1,9 @@
 //! Tests of the limits and the address health of peers.
 
+use callring_base::peer::merge_reports;
+
 use super::call_rate::{SECOND, fair_share};
 use super::*;
-use callring_base::peer::merge_reports;
 
 const START: Instant = Instant::START;
 

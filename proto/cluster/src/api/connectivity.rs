@@ -1,13 +1,14 @@
 //! The shard's API for the other members and the majority (PROTOCOL.md rules 26, 36 and 39).
 
-use crate::context::{ClusterContext, ClusterTimer, MemberShard};
-use crate::dispatch::Cluster;
-use crate::view::MemberState;
-use crate::wire::Members;
 use callring_base::ids::{CallId, MemberId, NodeId};
 use callring_base::limits::T1;
 use callring_base::minority::MinorityPolicy;
 use callring_base::time::{Duration, Instant};
+
+use crate::context::{ClusterContext, ClusterTimer, MemberShard};
+use crate::dispatch::Cluster;
+use crate::view::MemberState;
+use crate::wire::Members;
 
 /// Which members respond to this one, and whether they are the majority. The table in
 /// `context/mod.rs` defines the predicates.

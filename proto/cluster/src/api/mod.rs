@@ -12,6 +12,8 @@ mod routing;
 mod setup;
 mod store;
 
+use callring_base::ids::CallId;
+use callring_base::time::{Duration, Instant};
 pub use connectivity::{Connectivity, ConnectivityMut};
 pub use owned::{Owned, OwnedMut};
 pub use records::{Gauges, RecordStatus, Records};
@@ -22,8 +24,6 @@ pub use store::Persistence;
 use crate::dispatch::Cluster;
 use crate::records::Role;
 use crate::stats::Stats;
-use callring_base::ids::CallId;
-use callring_base::time::{Duration, Instant};
 
 /// The sizes of a shard's cluster tables.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

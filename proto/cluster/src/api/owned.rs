@@ -8,6 +8,9 @@
 //! The table in `context/mod.rs` defines `may_act` and `is_absent`.
 
 use bytes::Bytes;
+use callring_base::ids::{Ballot, CallId, MemberId, Version};
+use callring_base::limits::T1_X64;
+use callring_base::time::{Duration, Instant};
 
 use crate::context::{ClusterContext, ClusterTimer};
 use crate::dispatch::Cluster;
@@ -16,9 +19,6 @@ use crate::owner::{OwnedCall, StepCause};
 use crate::records::{RecordEntry, RecordTable, Role};
 use crate::wire::{Ending, Members};
 use crate::work_queue::Work;
-use callring_base::ids::{Ballot, CallId, MemberId, Version};
-use callring_base::limits::T1_X64;
-use callring_base::time::{Duration, Instant};
 
 /// The status of one call on its owner. A call that this member does not own is not active, and
 /// holds no output.

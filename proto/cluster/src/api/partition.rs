@@ -4,11 +4,12 @@
 //! lacks. `fork` finds the served steps that either record lacks. The shard then selects a state,
 //! and passes it to `reconcile`.
 
+use callring_base::ids::Ballot;
+use callring_base::time::Instant;
+
 use crate::dispatch::Cluster;
 use crate::owner::{Fork, Reconciled};
 use crate::wire::Record;
-use callring_base::ids::Ballot;
-use callring_base::time::Instant;
 
 impl<HeldOutput> Cluster<HeldOutput> {
     /// Enables or disables [`Effect::Superseded`](crate::effect::Effect::Superseded), which reports

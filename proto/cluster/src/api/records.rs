@@ -7,13 +7,14 @@
 //! owner changes or fails meanwhile could appear in no list, which [`Records::is_unlisted_by`]
 //! detects.
 
+use callring_base::ids::{Ballot, CallId, MemberId, SHARED, SUBSCRIPTION, USER, Version};
+use callring_base::time::{Instant, millis};
+
 use crate::context::ClusterContext;
 use crate::owner::OwnedCall;
 use crate::records::{RecordTable, Role, StoreTracker};
 use crate::recovery::{PendingRecords, RecoveryCounts};
 use crate::wire::{Members, Record};
-use callring_base::ids::{Ballot, CallId, MemberId, SHARED, SUBSCRIPTION, USER, Version};
-use callring_base::time::{Instant, millis};
 
 /// The current gauges of one shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -3,13 +3,14 @@
 //! Any member can receive a message for any call. These methods pass it to the lookups, which find
 //! the owner and relay the message, or start a takeover. The result arrives later as an effect.
 
+use callring_base::ids::{Ballot, CallId, MemberId};
+use callring_base::time::Instant;
+
 use crate::context::MemberShard;
 use crate::dispatch::Cluster;
 use crate::message_queue::{MessageQueue, RoutedMessage};
 use crate::wire::{Egress, Frame, RelayPayload, SignalAnswer};
 use crate::work_queue::RateLimit;
-use callring_base::ids::{Ballot, CallId, MemberId};
-use callring_base::time::Instant;
 
 /// Sends messages to the owners of records, and claims records that have none.
 #[derive(Debug)]

@@ -5,6 +5,10 @@
 //! transaction with the arbiters (SIP.md S3.1). A node that does not serve a request itself
 //! *submits* it to a member, and keeps a copy in case that member fails (S3.6).
 
+use callring_base::flow::Flow;
+use callring_base::ids::{CallId, MemberId};
+use callring_base::time::Instant;
+
 use crate::context::stall::RECONNECT_TIME;
 use crate::context::{ClusterContext, is_within};
 use crate::dispatch::Cluster;
@@ -12,9 +16,6 @@ use crate::policy::MergedPolicy;
 use crate::setup::{Destination, PlacementConstraint, SetupState, place, placeholder_key};
 use crate::view::Role;
 use crate::wire::{Frame, InviteOutcome, RelayPayload, Reservation, Submit};
-use callring_base::flow::Flow;
-use callring_base::ids::{CallId, MemberId};
-use callring_base::time::Instant;
 
 /// The reservations and submitted requests that a shard knows, and the placement of new calls.
 #[derive(Debug)]

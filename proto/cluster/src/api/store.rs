@@ -5,14 +5,15 @@
 //! commits and acks also wait for a *durable write*, whose start and end the shard reports (rule
 //! 31h).
 
+use callring_base::ids::CallId;
+use callring_base::time::{Duration, Instant};
+
 use crate::dispatch::Cluster;
 use crate::owner::OwnedCall;
 use crate::records::StoreTracker;
 use crate::recovery::{AssessedRecord, ProbeEvent};
 use crate::wire::Record;
 use crate::work_queue::Work;
-use callring_base::ids::CallId;
-use callring_base::time::{Duration, Instant};
 
 /// Takes the changes that a shard's store needs, and loads records from it.
 #[derive(Debug)]

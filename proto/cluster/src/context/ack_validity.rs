@@ -11,9 +11,10 @@
 
 use std::collections::BTreeMap;
 
-use super::topology::MemberShard;
 use callring_base::ids::MemberId;
 use callring_base::time::{Duration, Instant};
+
+use super::topology::MemberShard;
 
 /// After a longer gap between echoes, records are resent regardless. The other side of a partition
 /// may have given the record a new owner without the replica finding this member silent.

@@ -4,8 +4,9 @@
 //! While nothing is overdue, any frame from a shard postpones its ping. One end of an idle link
 //! therefore pings, and the other only replies. From the first overdue reply, every link is pinged.
 
-use super::{ClusterContext, ClusterTimer, MemberShard};
 use callring_base::time::{Duration, Instant};
+
+use super::{ClusterContext, ClusterTimer, MemberShard};
 
 /// The maximum number of background pings that one shard sends per second.
 const PINGS_PER_SECOND: u32 = 40;

@@ -20,11 +20,12 @@
 
 use std::collections::BTreeMap;
 
-use super::failure_detector::FailureDetector;
-use super::topology::MemberShard;
 use callring_base::ids::MemberId;
 use callring_base::time::Instant;
 use callring_base::token_bucket::TokenBucket;
+
+use super::failure_detector::FailureDetector;
+use super::topology::MemberShard;
 
 /// The rate at which searches may ping all witnesses (rule 35a).
 const SEARCH_PINGS_PER_SECOND: u32 = 100;

@@ -6,6 +6,9 @@
 //! place of pings, which is no sign of life, so that the others take its calls over (PROTOCOL.md
 //! rule 26).
 
+use callring_base::ids::{CallId, MemberId};
+use callring_base::time::Instant;
+
 use super::effect_queue::EffectQueue;
 use super::failure_detector::FailureDetector;
 use super::stall::GracePeriod;
@@ -13,8 +16,6 @@ use super::streams::Streams;
 use super::topology::MemberShard;
 use crate::stats::Stats;
 use crate::wire::{Frame, Isolated, Ping, Record};
-use callring_base::ids::{CallId, MemberId};
-use callring_base::time::Instant;
 
 /// Handles the traffic that concerns a link rather than a call.
 #[derive(Debug)]

@@ -97,6 +97,10 @@ mod witnesses;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use callring_base::ids::{Ballot, CallId, MemberId, Version};
+use callring_base::rng::Rng;
+use callring_base::time::{Duration, Instant};
+pub(crate) use heartbeats::is_within;
 use smallvec::SmallVec;
 
 use self::durable_writes::DurableWrites;
@@ -124,10 +128,6 @@ use crate::stats::Stats;
 use crate::view::{MemberState, View};
 use crate::wire::{Ending, Frame, Members, PLACEHOLDER_OWNER, Record};
 use crate::work_queue::{Work, WorkQueue};
-use callring_base::ids::{Ballot, CallId, MemberId, Version};
-use callring_base::rng::Rng;
-use callring_base::time::{Duration, Instant};
-pub(crate) use heartbeats::is_within;
 
 /// Maintenance starts on calls while fewer than this many wait for members. New calls and requests
 /// queue behind those on the links, so this bounds the delay that a takeover or repair causes. The

@@ -16,12 +16,13 @@
 //!
 //! `sabotage.breaks(..)` is fault injection by tests, and is always false in a release.
 
-use super::virtual_ip::{AddressReport, has_virtual_ip};
-use super::{ClusterContext, ClusterTimer, MemberShard};
-use crate::sabotage::Break;
 use callring_base::ids::MemberId;
 use callring_base::minority::MinorityPolicy;
 use callring_base::time::{Duration, Instant};
+
+use super::virtual_ip::{AddressReport, has_virtual_ip};
+use super::{ClusterContext, ClusterTimer, MemberShard};
+use crate::sabotage::Break;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A round is overdue at this check, a second after its first pings. Checks are counted instead of

@@ -11,10 +11,11 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::wire::{Batch, Frame, Record};
 use callring_base::ids::{CallId, Version};
 use callring_base::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, REPLICATION_WINDOW_RECORDS};
 use callring_base::time::{Duration, Instant};
+
+use crate::wire::{Batch, Frame, Record};
 
 /// A deadline that has always passed.
 const AT_ONCE: Instant = Instant::from_nanos(0);

@@ -8,6 +8,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use callring_base::ids::MemberId;
+use callring_base::time::Instant;
+
 use super::ack_validity::AckValidities;
 use super::clocks::RemoteClocks;
 use super::failure_detector::FailureDetector;
@@ -16,8 +19,6 @@ use super::release::PendingReleases;
 use super::replication_stream::{InFlight, ReplicationStream};
 use super::topology::{MemberShard, Topology};
 use crate::wire::{Batch, Frame, Missed, ReplicationAck};
-use callring_base::ids::MemberId;
-use callring_base::time::Instant;
 
 /// Both ends of all replication streams of one shard.
 #[derive(Debug, Default)]

@@ -11,11 +11,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use callring_base::ids::{CallId, MemberId};
+use callring_base::time::Instant;
 use smallvec::SmallVec;
 
 use crate::view::{MemberInfo, MemberState, View};
-use callring_base::ids::{CallId, MemberId};
-use callring_base::time::Instant;
 
 /// One shard of one member: the unit that owns calls, holds replicas and is monitored by the
 /// failure detector.

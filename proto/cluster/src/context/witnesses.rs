@@ -12,15 +12,16 @@
 //!
 //! `sabotage.breaks(..)` is fault injection by tests, and is always false in a release.
 
+use callring_base::ids::{CallId, MemberId};
+use callring_base::sort::DynSort as _;
+use callring_base::time::{Duration, Instant};
+
 use super::indirect_paths::{Path, Phase};
 use super::{ClusterContext, MemberShard};
 use crate::sabotage::Break;
 use crate::view::Role;
 use crate::wire::{self, Forwarded, Frame, Ping, Pong, Relay};
 use crate::work_queue::Work;
-use callring_base::ids::{CallId, MemberId};
-use callring_base::sort::DynSort as _;
-use callring_base::time::{Duration, Instant};
 
 /// How many witnesses a search asks first.
 const FIRST_WITNESSES: usize = 2;

@@ -7,12 +7,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::LookupHandler;
-use crate::context::{ClusterTimer, MemberShard};
-use crate::wire::{Frame, Keys, Locate, LocateResult, Located};
 use callring_base::ids::{CallId, MemberId};
 use callring_base::time::{Duration, Instant};
 use callring_base::token_bucket::TokenBucket;
+
+use super::LookupHandler;
+use crate::context::{ClusterTimer, MemberShard};
+use crate::wire::{Frame, Keys, Locate, LocateResult, Located};
 
 /// How long queries are collected.
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);

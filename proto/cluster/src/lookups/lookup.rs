@@ -19,13 +19,13 @@
 //!
 //! The highest ballot that the lookup has seen names the presumed owner.
 
+use callring_base::ids::{Ballot, MemberId};
+use callring_base::time::Instant;
 use smallvec::SmallVec;
 
 use crate::context::MemberShard;
 use crate::message_queue::MessageQueue;
 use crate::wire::Members;
-use callring_base::ids::{Ballot, MemberId};
-use callring_base::time::Instant;
 
 /// Some of the members that a lookup queries.
 pub(super) type MemberList = SmallVec<[MemberId; 6]>;

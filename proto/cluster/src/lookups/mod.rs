@@ -19,6 +19,10 @@ mod route;
 
 use std::collections::VecDeque;
 
+use callring_base::ids::{CallId, MemberId};
+use callring_base::map::{KeyedState, Map};
+use callring_base::time::Instant;
+
 use self::batching::{NotFoundCache, QueryBatcher};
 use self::lookup::{KnownOwner, Lookup, LookupPhase};
 use crate::context::ClusterContext;
@@ -26,9 +30,6 @@ use crate::message_queue::MessageQueue;
 use crate::records::RecordTable;
 use crate::recovery::PendingRecords;
 use crate::wire::RelayPayload;
-use callring_base::ids::{CallId, MemberId};
-use callring_base::map::{KeyedState, Map};
-use callring_base::time::Instant;
 
 /// How many of the latest messages for named records are tracked. If the oldest of them still waits
 /// for its owner, there is a backlog.

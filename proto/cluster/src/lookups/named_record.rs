@@ -6,11 +6,12 @@
 //! the first reachable member that the hash ring assigns to its key. That member either has the
 //! record or creates it with a claim (N2). A read never creates one (N9).
 
+use callring_base::ids::CallId;
+use callring_base::time::Instant;
+
 use super::LookupHandler;
 use crate::message_queue::{MessageQueue, RoutedMessage};
 use crate::wire::RelayPayload;
-use callring_base::ids::CallId;
-use callring_base::time::Instant;
 
 /// Returns whether this message creates the record if it does not exist.
 pub(super) fn creates_missing_record(key: CallId, message: &RelayPayload) -> bool {

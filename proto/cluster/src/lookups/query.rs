@@ -9,13 +9,14 @@
 //! have had a replica. Without it the lookup is retried, and the endpoint gets no response and
 //! retransmits.
 
+use callring_base::ids::{CallId, MemberId};
+use callring_base::time::{Duration, Instant};
+
 use super::LookupHandler;
 use super::lookup::{LookupPhase, MemberList};
 use crate::context::stall::ISOLATION_TIMEOUT;
 use crate::message_queue::RoutedMessage;
 use crate::wire::{ClaimRejection, LocateResult, Located, NotOwner, RejectionReason};
-use callring_base::ids::{CallId, MemberId};
-use callring_base::time::{Duration, Instant};
 
 /// The retransmission interval of a query, for members that have not replied.
 const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(100);

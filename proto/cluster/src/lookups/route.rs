@@ -15,6 +15,8 @@
 
 use std::ops::Range;
 
+use callring_base::ids::{Ballot, CallId, MemberId};
+use callring_base::time::{Duration, Instant};
 use rand::RngExt as _;
 
 use super::LookupHandler;
@@ -24,8 +26,6 @@ use crate::message_queue::{RoutedMessage, WAIT_MAX};
 use crate::records::{RecordEntry, Role};
 use crate::wire::{Frame, NotOwner, Relay, TakeOver};
 use crate::work_queue::{RateLimit, Work};
-use callring_base::ids::{Ballot, CallId, MemberId};
-use callring_base::time::{Duration, Instant};
 
 /// The range of the random delay after a failed claim, in microseconds.
 const RETRY_JITTER_US: Range<u64> = 2_000..12_000;

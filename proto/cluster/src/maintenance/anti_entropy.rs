@@ -12,14 +12,14 @@
 use std::collections::BTreeMap;
 use std::hash::Hasher as _;
 
+use callring_base::ids::CallId;
+use callring_base::time::{Duration, Instant};
 use siphasher::sip::SipHasher13;
 
 use super::MaintenanceHandler;
 use crate::context::{ClusterTimer, MemberShard, ReleaseMark};
 use crate::owner::OwnedCall;
 use crate::wire::{AntiEntropySummary, Frame, Gaps, Record, ReplicaMark};
-use callring_base::ids::CallId;
-use callring_base::time::{Duration, Instant};
 
 /// The number of segments that the ring is divided into.
 const RING_SEGMENTS: u8 = 32;
@@ -267,9 +267,10 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
 
 #[cfg(test)]
 mod tests {
+    use callring_base::map::KeyedState;
+
     use super::*;
     use crate::records::RecordTable;
-    use callring_base::map::KeyedState;
 
     #[test]
     fn every_position_is_in_one_segment() {

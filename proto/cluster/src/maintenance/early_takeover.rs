@@ -12,12 +12,13 @@
 
 use std::collections::BTreeMap;
 
+use callring_base::ids::{CallId, MemberId};
+use callring_base::time::{Duration, Instant};
+
 use super::MaintenanceHandler;
 use crate::context::{ClusterContext, MemberShard};
 use crate::effect::Effect;
 use crate::wire::{FailureHint, Frame};
-use callring_base::ids::{CallId, MemberId};
-use callring_base::time::{Duration, Instant};
 
 /// Silence that begins later than this after a hint is unrelated to it.
 const HINT_LIFETIME: Duration = Duration::from_secs(2);

@@ -4,6 +4,9 @@
 //! therefore merely asks one of the call's replicas, the *successor*, to claim, and then promises.
 //! If the request is ignored, the owner keeps the call.
 
+use callring_base::ids::{CallId, MemberId};
+use callring_base::time::{Duration, Instant};
+
 use super::MaintenanceHandler;
 use super::ring_cursor::{RingCursor, STEP_INTERVAL};
 use crate::context::ClusterTimer;
@@ -11,8 +14,6 @@ use crate::effect::Effect;
 use crate::owner::OwnedCall;
 use crate::view::MemberInfo;
 use crate::wire::HandoverRequest;
-use callring_base::ids::{CallId, MemberId};
-use callring_base::time::{Duration, Instant};
 
 /// The handovers requested per round. With `ROUND_INTERVAL` that is 6,400 a second.
 const HANDOVERS_PER_ROUND: usize = 64;

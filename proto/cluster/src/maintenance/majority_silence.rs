@@ -8,11 +8,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use callring_base::ids::MemberId;
+use callring_base::time::{Duration, Instant};
+
 use super::MaintenanceHandler;
 use crate::context::{ClusterTimer, MemberShard};
 use crate::wire::{Frame, SilenceQuery, SilenceReply};
-use callring_base::ids::MemberId;
-use callring_base::time::{Duration, Instant};
 
 /// The other members are queried while a shard has been silent for this many times `silence`. A
 /// shorter pause moves no idle call. A longer silence that no majority confirms is a link failure.

@@ -10,14 +10,15 @@
 //!
 //! `sabotage.breaks(..)` is fault injection by tests, and is always false in a release.
 
+use callring_base::ids::{CallId, MemberId};
+use callring_base::time::{Duration, Instant};
+
 use super::MaintenanceHandler;
 use super::ring_cursor::{RingCursor, STEP_INTERVAL};
 use crate::context::ClusterTimer;
 use crate::owner::OwnedCall;
 use crate::sabotage::Break;
 use crate::view::{MemberInfo, View};
-use callring_base::ids::{CallId, MemberId};
-use callring_base::time::{Duration, Instant};
 
 /// The delay after replicas were rebalanced, so that they have arrived and the loads are current.
 const START_DELAY: Duration = Duration::from_secs(2);

@@ -7,6 +7,9 @@
 
 use std::collections::BTreeSet;
 
+use callring_base::ids::{CallId, MemberId};
+use callring_base::time::{Duration, Instant};
+
 use super::MaintenanceHandler;
 use super::pace::Pace;
 use super::ring_cursor::{RingCursor, STEP_INTERVAL};
@@ -14,8 +17,6 @@ use crate::context::ClusterTimer;
 use crate::effect::Effect;
 use crate::owner::OwnedCall;
 use crate::work_queue::Work;
-use callring_base::ids::{CallId, MemberId};
-use callring_base::time::{Duration, Instant};
 
 /// The maximum number of calls repaired per round.
 const CALLS_PER_ROUND: usize = 256;

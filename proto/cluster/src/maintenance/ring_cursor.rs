@@ -7,11 +7,12 @@
 
 use std::collections::VecDeque;
 
-use crate::owner::OwnedCall;
-use crate::records::{RecordEntry, RecordTable};
 use callring_base::ids::CallId;
 use callring_base::map::RING_SEGMENTS;
 use callring_base::time::Duration;
+
+use crate::owner::OwnedCall;
+use crate::records::{RecordEntry, RecordTable};
 
 /// The entries visited per step, rounded up to a whole segment. This takes up to a few
 /// milliseconds.
@@ -106,9 +107,10 @@ impl RingCursor {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use callring_base::map::KeyedState;
     use callring_base::time::Instant;
+
+    use super::*;
 
     /// This also holds if the scan is restarted repeatedly before it ends.
     #[test]

@@ -7,11 +7,12 @@
 //! Such a node is an *absentee*. Members send their absentees in reply to SWIM messages, each with
 //! the time for which it is still to be remembered, so that passing a report on does not extend it.
 
-use super::outbox::{KIND_ABSENTEES, datagram};
-use super::{Identity, Membership};
 use callring_base::ids::NodeId;
 use callring_base::sort::DynSort as _;
 use callring_base::time::{Duration, Instant};
+
+use super::outbox::{KIND_ABSENTEES, datagram};
+use super::{Identity, Membership};
 
 /// The most nodes in a report, so that it fits into one datagram.
 const REPORTED_MAX: usize = 64;

@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use callring_base::time::Duration;
 use foca::Timer;
 
 use super::identity::Identity;
-use callring_base::time::Duration;
 
 /// The first byte of a datagram that holds a foca message.
 pub(super) const KIND_SWIM: u8 = 1;

@@ -5,11 +5,11 @@
 //! rises with time, so a victim of false gossip can always move to a higher one. Any member may
 //! report another as suspect or down: that is SWIM, and costs a live member only a new incarnation.
 
+use callring_base::ids::{MemberId, NodeId};
+use callring_base::time::Instant;
 use foca::{Header, Member, Message, State};
 
 use super::{Identity, Membership};
-use callring_base::ids::{MemberId, NodeId};
-use callring_base::time::Instant;
 
 /// The largest jump in incarnation number accepted from a third party.
 const STEP_MAX: u32 = 64;

@@ -8,12 +8,12 @@
 //!
 //! `sabotage.breaks(..)` is fault injection by tests, and is always false in a release.
 
+use callring_base::ids::NodeId;
+use callring_base::time::{Duration, Instant};
 use foca::{Member, State};
 
 use super::{Identity, Membership};
 use crate::sabotage::Break;
-use callring_base::ids::NodeId;
-use callring_base::time::{Duration, Instant};
 
 /// Linked members exchange frames more often than this, even without calls.
 const QUIET_MAX: Duration = Duration::from_secs(3);

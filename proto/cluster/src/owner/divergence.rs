@@ -18,14 +18,14 @@
 use std::cmp::Ordering;
 
 use bytes::Bytes;
+use callring_base::ids::{MemberId, Version};
+use callring_base::limits::T1_X64;
+use callring_base::time::{Duration, Instant};
 
 use super::{OwnedCall, Stage};
 use crate::context::{ClusterContext, ClusterTimer};
 use crate::lineage::{Lineage, Step};
 use crate::wire::{Ending, Members, Record};
-use callring_base::ids::{MemberId, Version};
-use callring_base::limits::T1_X64;
-use callring_base::time::{Duration, Instant};
 
 /// The time for a member that has stored the record to report its own state, with retries.
 const REPORT_TIME: Duration = Duration::from_secs(5);

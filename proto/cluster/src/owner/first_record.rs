@@ -12,12 +12,13 @@
 //!
 //! `sabotage.breaks(..)` is fault injection by tests, and is always false in a release.
 
+use callring_base::limits::T1;
+use callring_base::time::{Duration, Instant};
+
 use super::OwnedCall;
 use crate::context::ClusterContext;
 use crate::sabotage::Break;
 use crate::work_queue::Work;
-use callring_base::limits::T1;
-use callring_base::time::{Duration, Instant};
 
 /// Whether the first record of a call is committed. Until it is, the call is *tentative*.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -25,6 +25,9 @@ mod reconfigure;
 mod transient;
 
 use bytes::Bytes;
+use callring_base::ids::{Ballot, CallId, MemberId, Version};
+use callring_base::limits::{CSEQ_LEASE, T1_X64};
+use callring_base::time::{Duration, Instant, millis};
 
 use self::commit::Acks;
 use self::divergence::Divergence;
@@ -42,9 +45,6 @@ use crate::wire::{
     Ending, Frame, HandoverRequest, Members, PLACEHOLDER_OWNER, Record, RelayPayload,
 };
 use crate::work_queue::Work;
-use callring_base::ids::{Ballot, CallId, MemberId, Version};
-use callring_base::limits::{CSEQ_LEASE, T1_X64};
-use callring_base::time::{Duration, Instant, millis};
 
 /// How long a handover request is valid. A later claim is rejected.
 const HANDOVER_VALIDITY: Duration = Duration::from_secs(2);

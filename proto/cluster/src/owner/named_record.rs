@@ -4,13 +4,14 @@
 //! Members look for a named record only at the members that follow its key on the hash ring, so its
 //! replicas and its owner must move when the ring changes.
 
+use callring_base::ids::MemberId;
+use callring_base::time::{Duration, Instant, millis};
+
 use super::{OwnedCall, Stage};
 use crate::context::ClusterContext;
 use crate::effect::Effect;
 use crate::named_record::{AgedState, fingerprint};
 use crate::wire::{Ending, Members, MergeAck, MergeRequest};
-use callring_base::ids::MemberId;
-use callring_base::time::{Duration, Instant, millis};
 
 /// How long an expired record is kept, so that it has expired on all replicas too.
 const EXPIRED_RETENTION: Duration = Duration::from_secs(5);

@@ -14,11 +14,12 @@
 
 use std::collections::BTreeSet;
 
+use callring_base::time::Instant;
+
 use super::{OwnedCall, Stage};
 use crate::context::ClusterContext;
 use crate::sabotage::Break;
 use crate::wire::Members;
-use callring_base::time::Instant;
 
 impl<HeldOutput> OwnedCall<HeldOutput> {
     /// Returns whether the call is active and has no `old` replicas left from an earlier change.

@@ -4,14 +4,15 @@
 //! state of the old role (PROTOCOL.md rule 8). The promise outlasts the roles. It is a ballot below
 //! which this member accepts no record.
 
+use callring_base::ids::{Ballot, MemberId};
+use callring_base::time::Instant;
+
 use super::pending_claim::PendingClaim;
 use super::replica::Replica;
 use crate::context::ClusterContext;
 use crate::context::ReleaseMark;
 use crate::owner::OwnedCall;
 use crate::wire::Record;
-use callring_base::ids::{Ballot, MemberId};
-use callring_base::time::Instant;
 
 /// The most times that the wait between competing claims is doubled (rule 15).
 const BACKOFF_DOUBLINGS_MAX: u32 = 4;

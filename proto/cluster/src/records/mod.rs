@@ -11,6 +11,10 @@ mod store_tracker;
 
 use std::collections::{BTreeMap, VecDeque};
 
+use callring_base::ids::{CallId, NodeId};
+use callring_base::map::{BoxMap, KeyedState, Map};
+use callring_base::time::Instant;
+
 pub(super) use self::entry::{RecordEntry, Role};
 pub(super) use self::pending_claim::{ClaimStatus, PendingClaim, Recipients};
 pub(super) use self::replica::Replica;
@@ -18,9 +22,6 @@ pub(super) use self::store_tracker::StoreTracker;
 use crate::context::{ClusterContext, ReleaseMark};
 use crate::owner::OwnedCall;
 use crate::wire::{Members, Record};
-use callring_base::ids::{CallId, NodeId};
-use callring_base::map::{BoxMap, KeyedState, Map};
-use callring_base::time::Instant;
 
 /// The maximum number of release marks kept (rule 13). The oldest is evicted, and a claim for it
 /// then depends on the other members at its ring position.

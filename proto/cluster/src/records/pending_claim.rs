@@ -12,6 +12,9 @@
 //! `cx.breaks(..)` and `cx.breaks(..)` are fault injection by tests, and are always false
 //! in a release.
 
+use callring_base::ids::{Ballot, MemberId};
+use callring_base::limits::CSEQ_LEASE;
+use callring_base::time::{Duration, Instant, millis};
 use smallvec::SmallVec;
 
 use super::replica::Replica;
@@ -21,9 +24,6 @@ use crate::message_queue::{MessageQueue, RoutedMessage};
 use crate::owner::WonClaim;
 use crate::sabotage::Break;
 use crate::wire::{Claim, Frame, Members, PLACEHOLDER_OWNER, PromiseRecord, Record};
-use callring_base::ids::{Ballot, MemberId};
-use callring_base::limits::CSEQ_LEASE;
-use callring_base::time::{Duration, Instant, millis};
 
 /// The retransmission interval of a claim, for members that have not promised.
 const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(100);

@@ -12,6 +12,8 @@
 
 use std::collections::BTreeMap;
 
+use callring_base::ids::{MemberId, NodeId};
+use callring_base::time::{Duration, Instant, millis};
 use serde::{Deserialize, Serialize};
 
 use super::startup::LATE_JOIN;
@@ -19,8 +21,6 @@ use crate::recovery::{LastMembership, RecoveryState};
 use crate::stored::{EXPIRY, StoredRecord};
 use crate::view::{MemberInfo, MemberState, Role, View};
 use crate::wire::{PLACEHOLDER_OWNER, Record};
-use callring_base::ids::{MemberId, NodeId};
-use callring_base::time::{Duration, Instant, millis};
 
 /// A member counts as serving after this long.
 const SERVING_AFTER: Duration = Duration::from_secs(10);
@@ -350,13 +350,14 @@ pub(super) fn holders(record: &Record) -> impl Iterator<Item = MemberId> + '_ {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+    use callring_base::ids::{Ballot, CallId, Incarnation, USER};
+
     use super::*;
     use crate::recovery::{Contents, Head, encode_change};
     use crate::test_fixtures::alive;
     use crate::view::Metadata;
     use crate::wire::{Ending, Members};
-    use bytes::Bytes;
-    use callring_base::ids::{Ballot, CallId, Incarnation, USER};
 
     /// When the records were written.
     const WRITTEN: Duration = Duration::from_secs(1_800_000_000);

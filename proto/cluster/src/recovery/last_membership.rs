@@ -3,11 +3,11 @@
 //! The *head* is the entry that describes a store. It lists the members that had a store when it
 //! was written, and a restarted node waits for those before it decides about its own records.
 
+use callring_base::ids::MemberId;
 use callring_base::sort::DynSort as _;
 use serde::{Deserialize, Serialize};
 
 use crate::view::{MemberInfo, RecoveryState, View};
-use callring_base::ids::MemberId;
 
 /// The members with a store that were live at this member's last write. After a restart, comparing
 /// these lists distinguishes a whole-cluster outage from a local one.
@@ -70,10 +70,11 @@ impl LastMembership {
 mod tests {
     use std::sync::Arc;
 
+    use callring_base::ids::{Incarnation, NodeId};
+
     use super::*;
     use crate::test_fixtures::alive;
     use crate::view::Metadata;
-    use callring_base::ids::{Incarnation, NodeId};
 
     /// For example, 21 is the first incarnation of node 2.
     fn member_id(number: u32) -> MemberId {

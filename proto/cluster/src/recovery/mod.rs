@@ -25,11 +25,12 @@ mod last_membership;
 mod pending;
 mod startup;
 
-pub use crate::stored::{Change, Contents, EXPIRY, Head, Key, StoredRecord, encode_change};
-pub use crate::view::RecoveryState;
 pub use evidence::{Activity, ActivityReport, AssessedRecord, Evidence};
 pub use last_membership::LastMembership;
 pub(crate) use pending::{PendingRecords, QUERY_MARKER, RecoveryHandler, RecoveryReply};
 pub use pending::{ProbeEvent, RecoveryCounts};
 pub(crate) use startup::AbsentStores;
 pub use startup::{LATE_JOIN, missing_nodes, others_serve};
+
+pub use crate::stored::{Change, Contents, EXPIRY, Head, Key, StoredRecord, encode_change};
+pub use crate::view::RecoveryState;

@@ -13,6 +13,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use callring_base::ids::{Ballot, CallId, MemberId};
+use callring_base::limits::{CSEQ_LEASE, T1_X64};
+use callring_base::sort::DynSort as _;
+use callring_base::time::{Duration, Instant};
+
 use super::evidence::{AssessedRecord, holders};
 use crate::context::{ClusterContext, ClusterTimer, MemberShard};
 use crate::lineage::Lineage;
@@ -23,10 +28,6 @@ use crate::wire::{
     Batch, Frame, Keys, LocateResult, Members, MergeAck, PLACEHOLDER_OWNER, Record, RelayPayload,
 };
 use crate::work_queue::Work;
-use callring_base::ids::{Ballot, CallId, MemberId};
-use callring_base::limits::{CSEQ_LEASE, T1_X64};
-use callring_base::sort::DynSort as _;
-use callring_base::time::{Duration, Instant};
 
 /// The first key of a `LocateAll` that asks about pending records. The frame has no flag for
 /// that, so this key, which no call has, takes its place.

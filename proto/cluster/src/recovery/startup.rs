@@ -11,10 +11,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::recovery::{LastMembership, RecoveryState};
-use crate::view::{MemberState, View};
 use callring_base::ids::NodeId;
 use callring_base::time::{Duration, Instant};
+
+use crate::recovery::{LastMembership, RecoveryState};
+use crate::view::{MemberState, View};
 
 /// For this long a node with a store is expected back, and a request for an unknown call is
 /// answered with 503 instead of 481.

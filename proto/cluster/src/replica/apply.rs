@@ -16,6 +16,10 @@
 //! `cx.breaks(..)` and `cx.breaks(..)` are fault injection by tests, and are always false
 //! in a release.
 
+use callring_base::ids::{Ballot, CallId};
+use callring_base::limits::T1_X64;
+use callring_base::time::{Instant, millis};
+
 use super::ReplicaHandler;
 use crate::context::{ENDED, MemberShard};
 use crate::records::{Replica, Role};
@@ -25,9 +29,6 @@ use crate::wire::{
     Batch, Frame, Keys, LocateResult, Located, Record, RejectedRecord, Release, ReplicationAck,
 };
 use crate::work_queue::Work;
-use callring_base::ids::{Ballot, CallId};
-use callring_base::limits::T1_X64;
-use callring_base::time::{Instant, millis};
 
 impl<HeldOutput> ReplicaHandler<'_, HeldOutput> {
     // ---- storing ----

@@ -11,13 +11,14 @@ mod promise;
 
 use std::collections::BTreeMap;
 
+use callring_base::ids::{Ballot, CallId};
+
 pub(super) use self::named_merge::PendingMerges;
 use crate::claim::ClaimHandler;
 use crate::context::ClusterContext;
 use crate::ownership::OwnerHandler;
 use crate::records::RecordTable;
 use crate::recovery::PendingRecords;
-use callring_base::ids::{Ballot, CallId};
 
 /// Another member's claim that waits until the owner replies to this member, or is unreachable.
 #[derive(Clone, Copy, Debug)]

@@ -12,6 +12,9 @@
 
 use std::collections::BTreeMap;
 
+use callring_base::ids::{CallId, MemberId};
+use callring_base::limits::T1_X64;
+use callring_base::time::{Duration, Instant};
 use rand::RngExt as _;
 
 use super::ReplicaHandler;
@@ -20,9 +23,6 @@ use crate::named_record::fingerprint;
 use crate::records::{RecordEntry, Replica, Role};
 use crate::wire::{Frame, MergeAck, MergeRequest, NotOwner, Record};
 use crate::work_queue::Work;
-use callring_base::ids::{CallId, MemberId};
-use callring_base::limits::T1_X64;
-use callring_base::time::{Duration, Instant};
 
 /// The maximum number of merge requests sent per round. There can be many after a partition.
 const MERGES_PER_ROUND: usize = 64;

@@ -17,6 +17,10 @@
 //!
 //! `cx.breaks(..)` is fault injection by tests, and is always false in a release.
 
+use callring_base::ids::{Ballot, CallId, MemberId};
+use callring_base::limits::T1_X64;
+use callring_base::time::Instant;
+
 use super::{DeferredClaim, OwnerReply, ReplicaHandler};
 use crate::owner::OwnedCall;
 use crate::records::Role;
@@ -25,9 +29,6 @@ use crate::wire::{
     Claim, ClaimRejection, Frame, Locate, LocateResult, Located, PLACEHOLDER_OWNER, Promise,
     PromiseRecord, RejectionReason,
 };
-use callring_base::ids::{Ballot, CallId, MemberId};
-use callring_base::limits::T1_X64;
-use callring_base::time::Instant;
 
 /// What to do with a deferred claim.
 #[derive(Clone, Copy, Debug)]

@@ -12,6 +12,9 @@
 //!
 //! The table in `context/mod.rs` defines `may_reply` and `is_unreachable`.
 
+use callring_base::ids::{CallId, MemberId};
+use callring_base::time::Instant;
+
 use super::pending::{Arbiters, OwnReservation};
 use super::{AUTHENTICATED, SetupHandler};
 use crate::context::MemberShard;
@@ -20,8 +23,6 @@ use crate::wire::{
     Abstention, Frame, InviteOutcome, OutcomeBatch, Reservation, ReservationBatch,
     ReservationResult, Verdict,
 };
-use callring_base::ids::{CallId, MemberId};
-use callring_base::time::Instant;
 
 impl<HeldOutput> SetupHandler<'_, HeldOutput> {
     /// Adds the first `count` members at the call's position to its arbiters, and sends the

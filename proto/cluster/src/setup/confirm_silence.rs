@@ -9,15 +9,15 @@
 //!
 //! The table in `context/mod.rs` defines `may_act_for`, `is_cut_off` and `is_present`.
 
+use callring_base::ids::{CallId, MemberId};
 use callring_base::sort::DynSort as _;
+use callring_base::time::{Duration, Instant};
 use smallvec::SmallVec;
 
 use super::pending::Arbiters;
 use super::{SetupHandler, TransactionKey};
 use crate::context::MemberShard;
 use crate::wire::{Frame, SilenceQuery, SilenceReply};
-use callring_base::ids::{CallId, MemberId};
-use callring_base::time::{Duration, Instant};
 
 /// How long an owner must be continuously absent, unless membership reports it gone.
 pub(super) const MIN_ABSENCE: Duration = Duration::from_secs(2);

@@ -26,6 +26,9 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use callring_base::ids::{CallId, MemberId};
+use callring_base::limits::{T1, T1_X64};
+use callring_base::time::{Duration, Instant};
 
 use super::SetupHandler;
 use super::pending::OwnReservation;
@@ -36,9 +39,6 @@ use crate::message_queue::RoutedMessage;
 use crate::sabotage::Break;
 use crate::wire::{InviteOutcome, ReservationResult};
 use crate::work_queue::Work;
-use callring_base::ids::{CallId, MemberId};
-use callring_base::limits::{T1, T1_X64};
-use callring_base::time::{Duration, Instant};
 
 /// How long a new INVITE is held during a stall or isolation. By then a caller may have failed over
 /// with another branch (RFC 3263 4.3), and that call may even have ended.

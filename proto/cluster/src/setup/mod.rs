@@ -34,6 +34,11 @@ mod used_nonces;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use callring_base::ids::{CallId, MemberId};
+use callring_base::map::{BoxMap, KeyedState, Map};
+use callring_base::time::{Duration, Instant};
+use callring_base::token_bucket::TokenBucket;
+
 use self::confirm_silence::Absence;
 use self::contact_gaps::ContactGaps;
 use self::owner_failure::Refreshes;
@@ -51,10 +56,6 @@ use crate::effect::Effect;
 use crate::wire::{
     Frame, InviteOutcome, OutcomeBatch, Reservation, ReservationBatch, Verdict, Verdicts,
 };
-use callring_base::ids::{CallId, MemberId};
-use callring_base::map::{BoxMap, KeyedState, Map};
-use callring_base::time::{Duration, Instant};
-use callring_base::token_bucket::TokenBucket;
 
 /// A keyed hash that identifies an INVITE transaction: its branch, sent-by and method.
 type TransactionKey = u128;

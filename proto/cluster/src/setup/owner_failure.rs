@@ -15,6 +15,11 @@
 
 use std::collections::VecDeque;
 
+use callring_base::flow::Flow;
+use callring_base::ids::{CallId, MemberId, NodeId};
+use callring_base::limits::T1_X64;
+use callring_base::time::{Duration, Instant};
+
 use super::confirm_silence::{Absence, MIN_ABSENCE, UnsettledScan};
 use super::contact_gaps::ContactGaps;
 use super::pending::Arbiters;
@@ -26,10 +31,6 @@ use crate::message_queue::RoutedMessage;
 use crate::sabotage::Break;
 use crate::wire::{Frame, InviteOutcome, OutcomeBatch, RelayPayload, Reservation};
 use crate::work_queue::{RateLimit, Work};
-use callring_base::flow::Flow;
-use callring_base::ids::{CallId, MemberId, NodeId};
-use callring_base::limits::T1_X64;
-use callring_base::time::{Duration, Instant};
 
 /// How much longer each arbiter waits than the one before it.
 const DELAY_PER_ARBITER: Duration = Duration::from_secs(1);

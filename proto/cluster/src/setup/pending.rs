@@ -17,12 +17,12 @@
 //!    because that call's owner may have skipped this member.
 //! 3. A grant sets `is_granted`. Any other final result ends the call.
 
+use callring_base::ids::{CallId, MemberId};
+use callring_base::time::Instant;
 use smallvec::SmallVec;
 
 use super::AUTHENTICATED;
 use crate::wire::{Reservation, ReservationResult};
-use callring_base::ids::{CallId, MemberId};
-use callring_base::time::Instant;
 
 /// How often the second arbiter is asked again while it holds a reservation that this member has
 /// rejected.

@@ -13,12 +13,12 @@
 
 use std::hash::Hasher as _;
 
+use callring_base::ids::{MemberId, NodeId};
 use siphasher::sip::SipHasher13;
 
 use super::transaction_lookup::placeholder_key;
 use crate::context::ClusterContext;
 use crate::view::MemberInfo;
-use callring_base::ids::{MemberId, NodeId};
 
 /// The percentage by which a member may exceed its share of all calls.
 const SLACK_PERCENT: u64 = 25;

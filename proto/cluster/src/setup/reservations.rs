@@ -11,15 +11,15 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use callring_base::ids::{CallId, MemberId};
+use callring_base::limits::{RESERVATIONS_MAX, T1_X64};
+use callring_base::map::{BoxMap, Key, KeyedState, Map};
+use callring_base::time::Instant;
 
 use super::TransactionKey;
 use super::used_nonces::{AUTHENTICATED, UsedNonces};
 use crate::context::MemberShard;
 use crate::wire::{InviteOutcome, Reservation};
-use callring_base::ids::{CallId, MemberId};
-use callring_base::limits::{RESERVATIONS_MAX, T1_X64};
-use callring_base::map::{BoxMap, Key, KeyedState, Map};
-use callring_base::time::Instant;
 
 /// Identifies a request on whatever path it arrives (RFC 3261 8.2.2.2). The fields are those of
 /// [`Reservation`].
@@ -344,9 +344,10 @@ impl ReservationTable {
 
 #[cfg(test)]
 mod tests {
+    use callring_base::time::Duration;
+
     use super::*;
     use crate::test_fixtures::member_id;
-    use callring_base::time::Duration;
 
     fn owner(node: u64) -> MemberShard {
         let member = member_id(node);

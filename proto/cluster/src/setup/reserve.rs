@@ -13,6 +13,9 @@
 //! The table in `context/mod.rs` defines `may_reply`, `is_reachable` and `is_unreachable`.
 
 use bytes::Bytes;
+use callring_base::ids::{CallId, MemberId};
+use callring_base::limits::T1;
+use callring_base::time::{Duration, Instant};
 
 use super::pending::{Arbiters, Dispute, OwnReservation, VerdictRequest};
 use super::{AUTHENTICATED, ExpectedReply, SetupHandler};
@@ -20,9 +23,6 @@ use crate::context::is_within;
 use crate::effect::Effect;
 use crate::wire::{Abstention, InviteOutcome, Reservation, ReservationResult, Verdict, Verdicts};
 use crate::work_queue::Work;
-use callring_base::ids::{CallId, MemberId};
-use callring_base::limits::T1;
-use callring_base::time::{Duration, Instant};
 
 /// The retransmission interval of an unanswered reservation.
 const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(100);

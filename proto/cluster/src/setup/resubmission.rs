@@ -11,6 +11,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use callring_base::flow::Flow;
+use callring_base::ids::{CallId, MemberId};
+use callring_base::limits::RESUBMITTABLE_MAX;
+use callring_base::map::{KeyedState, Map};
+use callring_base::time::{Duration, Instant};
 
 use super::placement::{PlacementConstraint, place};
 use super::transaction_lookup::placeholder_key;
@@ -19,11 +24,6 @@ use crate::context::{ClusterContext, MemberShard};
 use crate::effect::Effect;
 use crate::message_queue::RoutedMessage;
 use crate::wire::{Frame, RelayPayload, Submit};
-use callring_base::flow::Flow;
-use callring_base::ids::{CallId, MemberId};
-use callring_base::limits::RESUBMITTABLE_MAX;
-use callring_base::map::{KeyedState, Map};
-use callring_base::time::{Duration, Instant};
 
 /// How long a request is kept: longer than an INVITE may ring (Timer C, RFC 3261 16.6).
 const RETENTION: Duration = Duration::from_mins(4);

@@ -7,6 +7,11 @@
 //!
 //! The table in `context/mod.rs` defines `may_reply`.
 
+use callring_base::ids::{CallId, MemberId};
+use callring_base::limits::TRANSACTION_LOOKUPS_MAX;
+use callring_base::map::{KeyedState, Map};
+use callring_base::time::{Duration, Instant};
+use callring_base::token_bucket::TokenBucket;
 use smallvec::SmallVec;
 
 use super::pending::Arbiters;
@@ -16,11 +21,6 @@ use crate::effect::Effect;
 use crate::message_queue::RoutedMessage;
 use crate::wire::{Frame, RelayPayload, TransactionQuery, TransactionReply};
 use crate::work_queue::{RateLimit, Work};
-use callring_base::ids::{CallId, MemberId};
-use callring_base::limits::TRANSACTION_LOOKUPS_MAX;
-use callring_base::map::{KeyedState, Map};
-use callring_base::time::{Duration, Instant};
-use callring_base::token_bucket::TokenBucket;
 
 /// The retransmission interval of a query.
 const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(100);

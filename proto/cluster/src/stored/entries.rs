@@ -11,14 +11,14 @@
 
 use std::collections::BTreeMap;
 
+use callring_base::extension::Suffix;
+use callring_base::ids::{CallId, NodeId};
+use callring_base::time::{Duration, millis};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::recovery::LastMembership;
 use crate::wire::Record;
-use callring_base::extension::Suffix;
-use callring_base::ids::{CallId, NodeId};
-use callring_base::time::{Duration, millis};
 
 const FORMAT: u8 = 1;
 /// The key of the head. No call has it.

@@ -6,9 +6,9 @@
 //! bytes.
 
 use bytes::Bytes;
+use callring_base::extension::{ExtensionError, Extensions};
 
 use crate::wire::Record;
-use callring_base::extension::{ExtensionError, Extensions};
 
 /// No call state begins with these bytes: its first byte is a version from 1 up.
 const PREFIX: &[u8] = b"\0ext";

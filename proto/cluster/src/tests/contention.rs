@@ -1,11 +1,12 @@
 //! Claims that compete with each other (PROTOCOL.md rule 15), or with the other traffic of a link.
 
+use callring_base::ids::CallId;
+
 use super::scenario::{KEY, assert_answered, is_answered, policy, send_step};
 use super::world::{Event, MS, World};
 use crate::Sabotage;
 use crate::policy::AckPolicy;
 use crate::view::MemberState;
-use callring_base::ids::CallId;
 
 /// Gives every node a new incarnation, as the end of a partition does.
 fn rejoin_all(world: &mut World) {

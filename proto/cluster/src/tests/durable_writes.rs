@@ -1,13 +1,14 @@
 //! Tests of what waits for a store: commits under `ack = disk` (PROTOCOL.md rule 31h), and
 //! otherwise the release of a replica (rule 18). Each test decides when a write begins and ends.
 
+use callring_base::time::Duration;
+
 use super::scenario::{
     KEY, assert_answered, assert_safe, assert_soon, assert_unanswered, record_at, send_step,
     with_call,
 };
 use super::world::{MS, World};
 use crate::policy::AckPolicy;
-use callring_base::time::Duration;
 
 /// Returns a cluster with a call on node 0, and its replica. Both wait for their stores.
 fn with_stores() -> (World, usize) {

@@ -1,5 +1,8 @@
 //! Tests of which evidence about another member counts, and of what happens without any.
 
+use callring_base::ids::{Ballot, MemberId};
+use callring_base::time::Duration;
+
 use super::scenario::{
     KEY, assert_answered, assert_safe, ballot_of, inject_frame, is_answered, promised, send_step,
     with_call,
@@ -11,8 +14,6 @@ use crate::records::Role;
 use crate::wire::{
     Address, Claim, Frame, LocateResult, Located, Promise, PromiseRecord, SilenceQuery,
 };
-use callring_base::ids::{Ballot, MemberId};
-use callring_base::time::Duration;
 
 /// Rule 11: an owner's reply that it lacks the call counts only if it has released that ballot. The
 /// test injects a late reply, from before it owned the call, while a claim waits for the real one.

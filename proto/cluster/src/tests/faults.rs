@@ -4,15 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use callring_base::ids::{Incarnation, MemberId, NodeId};
+use callring_base::rng::fork;
+use callring_base::time::Duration;
 use rand::RngExt as _;
 
 use super::world::{Event, MS, Node, Scheduled, World, view_of};
 use crate::Cluster;
 use crate::context::MemberShard;
 use crate::view::MemberState;
-use callring_base::ids::{Incarnation, MemberId, NodeId};
-use callring_base::rng::fork;
-use callring_base::time::Duration;
 
 impl World {
     /// Starts a new incarnation of a node. The others learn of it within `max_delay`.

@@ -1,6 +1,9 @@
 //! Scenarios for handover, adoption, rebalancing and the majority rule (PROTOCOL.md rules 16, 17
 //! and 19).
 
+use callring_base::ids::CallId;
+use callring_base::time::Duration;
+
 use super::checker::TestOutput;
 use super::scenario::{
     KEY, assert_answered, assert_safe, assert_soon, assert_unanswered, bystander, record_at,
@@ -9,8 +12,6 @@ use super::scenario::{
 use super::world::{END, Event, MS, World};
 use crate::policy::AckPolicy;
 use crate::view::MemberState;
-use callring_base::ids::CallId;
-use callring_base::time::Duration;
 
 /// The successor claims with all promises, and the next message reaches it through any node.
 #[test]

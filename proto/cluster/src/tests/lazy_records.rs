@@ -1,10 +1,11 @@
 //! Tests of when a record is sent if no output waits for it.
 
+use callring_base::ids::CallId;
+
 use super::scenario::{KEY, assert_answered, record_at, send_step, with_call};
 use super::world::{MS, World};
 use crate::policy::AckPolicy;
 use crate::wire::Ending;
-use callring_base::ids::CallId;
 
 /// Returns a cluster whose node 0 has sent a batch every 10 ms, as at some tens of calls a second.
 fn busy() -> World {

@@ -1,6 +1,8 @@
 //! Scenarios for the broken rules that the simulator detects rarely or never, because another rule
 //! usually hides the fault. Each returns whether its rule held.
 
+use callring_base::time::Duration;
+
 use super::scenario::{
     KEY, assert_answered, ballot_of, bystander, inject_frame, is_answered, record_at, send_step,
     with_call,
@@ -9,7 +11,6 @@ use super::world::{MS, World};
 use crate::policy::AckPolicy;
 use crate::wire::{Batch, Frame, Promise, PromiseRecord, Record, Release};
 use crate::{Break, Sabotage};
-use callring_base::time::Duration;
 
 /// Takes a cluster with a call on node 0, and the call's two replicas.
 type Scenario = fn(&mut World, &[usize]) -> bool;

@@ -6,6 +6,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use callring_base::flow::Flow;
+use callring_base::ids::{Ballot, CallId, MemberId};
+use callring_base::time::Duration;
 use rand::RngExt as _;
 
 use super::checker::{Log, TestOutput};
@@ -18,9 +21,6 @@ use crate::named_record::{AgedState, NamedRecordMerge};
 use crate::policy::AckPolicy;
 use crate::view::MemberState;
 use crate::wire::{Ending, Frame, LocateResult, Located, RelayPayload};
-use callring_base::flow::Flow;
-use callring_base::ids::{Ballot, CallId, MemberId};
-use callring_base::time::Duration;
 
 const NAME: CallId = CallId {
     position: 0x1234_5678_9abc_def0,

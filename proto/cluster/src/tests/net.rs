@@ -7,13 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use callring_base::ids::MemberId;
+use callring_base::rng::Rng;
+use callring_base::time::{Duration, Instant};
 use rand::RngExt as _;
 
 use super::world::{World, key_of};
 use crate::wire::{self, Address, Frame};
-use callring_base::ids::MemberId;
-use callring_base::rng::Rng;
-use callring_base::time::{Duration, Instant};
 
 /// An encoded frame in flight.
 #[derive(Clone, Debug)]

@@ -1,11 +1,12 @@
 //! A successor knows the age of a record, however long the record has waited on its way (rule 24).
 //! Billed time and timers depend on that age.
 
+use callring_base::time::{Duration, Instant, millis};
+
 use super::scenario::{KEY, assert_answered, assert_soon, record_at, send_step, with_call};
 use super::world::{MS, World};
 use crate::policy::AckPolicy;
 use crate::wire::Ending;
-use callring_base::time::{Duration, Instant, millis};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// Longer than any test, so that membership declares no member down.

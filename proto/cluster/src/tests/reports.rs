@@ -1,6 +1,8 @@
 //! Tests that the reports of rules 22 and 29 reach their call's owner.
 
 use bytes::Bytes;
+use callring_base::ids::MemberId;
+use callring_base::time::Instant;
 
 use super::scenario::{
     KEY, assert_answered, assert_unanswered, ballot_of, bystander, send_step, with_call,
@@ -10,8 +12,6 @@ use crate::message_queue::{MessageQueue, RoutedMessage};
 use crate::policy::AckPolicy;
 use crate::view::MemberState;
 use crate::wire::RelayPayload;
-use callring_base::ids::MemberId;
-use callring_base::time::Instant;
 
 fn send_report(world: &mut World, nth: usize, request_id: u64) {
     let report = RelayPayload::Signal {

@@ -1,5 +1,7 @@
 //! One scenario per rule of PROTOCOL.md, each replaying the trace that motivated the rule.
 
+use callring_base::time::Duration;
+
 use super::checker::Log;
 use super::scenario::{
     KEY, assert_answered, assert_safe, assert_soon, assert_unanswered, ballot_of, bystander,
@@ -8,7 +10,6 @@ use super::scenario::{
 use super::world::{END, MS, Response, World};
 use crate::policy::AckPolicy;
 use crate::wire::{Claim, Frame, Release};
-use callring_base::time::Duration;
 
 fn log(world: &World, nth: usize) -> Vec<u64> {
     let log = world.nodes[nth].logs.get(&KEY).cloned();

@@ -1,11 +1,12 @@
 //! Helpers for scenarios about one call.
 
+use callring_base::ids::{Ballot, CallId};
+use callring_base::time::Duration;
+
 use super::world::{Event, MS, Response, World};
 use crate::Sabotage;
 use crate::policy::{AckPolicy, Replication};
 use crate::wire::{Frame, Record};
-use callring_base::ids::{Ballot, CallId};
-use callring_base::time::Duration;
 
 pub(super) const KEY: CallId = CallId {
     position: 0x1234_5678_9abc_def0,

@@ -5,6 +5,10 @@
 
 use std::sync::Arc;
 
+use callring_base::ids::{Ballot, CallId, MemberId, NodeId};
+use callring_base::rng;
+use callring_base::time::{Duration, Instant};
+
 use super::named_record::TestMerge;
 use crate::Cluster;
 use crate::context::MemberShard;
@@ -12,9 +16,6 @@ use crate::policy::Replication;
 use crate::test_fixtures::{alive, member_id};
 use crate::view::{MemberInfo, Metadata, View};
 use crate::wire::{Address, Batch, Frame, Ping, Record};
-use callring_base::ids::{Ballot, CallId, MemberId, NodeId};
-use callring_base::rng;
-use callring_base::time::{Duration, Instant};
 
 fn info(name: &str) -> MemberInfo {
     let id = MemberId {

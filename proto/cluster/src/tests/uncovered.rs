@@ -1,11 +1,12 @@
 //! Tests of the gauge of calls that would be lost with this member (PROTOCOL.md rule 25).
 
+use callring_base::ids::CallId;
+use callring_base::time::Instant;
+
 use super::scenario::{KEY, assert_soon, policy};
 use super::world::{MS, World};
 use crate::Sabotage;
 use crate::policy::AckPolicy;
-use callring_base::ids::CallId;
-use callring_base::time::Instant;
 
 /// Returns a cluster with one answered, fully replicated call on node 0, and the index of a
 /// replica.

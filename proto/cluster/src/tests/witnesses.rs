@@ -1,13 +1,14 @@
 //! Tests of indirect paths (PROTOCOL.md rule 35). Nodes 0 and 1 are one site, 2 and 3 the other,
 //! and node 4 reaches both.
 
+use callring_base::time::Duration;
+
 use super::scenario::{KEY, assert_answered, assert_safe, inject_frame, policy, send_step};
 use super::world::{MS, World};
 use crate::Sabotage;
 use crate::policy::AckPolicy;
 use crate::sabotage::Break;
 use crate::wire::{Address, Batch, Forwarded, Frame, Locate, Relay, RelayPayload};
-use callring_base::time::Duration;
 
 const WITNESS: usize = 4;
 const LONG: Duration = Duration::from_secs(600);

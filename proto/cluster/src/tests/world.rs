@@ -1,8 +1,11 @@
 //! The simulated cluster: its nodes, their clocks, and the event loop in virtual time.
 
 use std::collections::{BTreeMap, BTreeSet};
-
 use std::sync::Arc;
+
+use callring_base::ids::{Ballot, CallId, Incarnation, MemberId, NodeId};
+use callring_base::rng::{Rng, from_seed};
+use callring_base::time::{Duration, Instant};
 
 use super::checker::{Log, SafetyChecker, TestOutput};
 use super::named_record::{ConfirmedRegistrations, message};
@@ -15,9 +18,6 @@ use crate::test_fixtures::alive;
 use crate::view::{MemberInfo, MemberState, Metadata, View};
 use crate::wire::{self, Ending, RelayPayload};
 use crate::{Cluster, Sabotage};
-use callring_base::ids::{Ballot, CallId, Incarnation, MemberId, NodeId};
-use callring_base::rng::{Rng, from_seed};
-use callring_base::time::{Duration, Instant};
 
 pub(super) const MS: Duration = Duration::from_millis(1);
 

@@ -9,12 +9,12 @@
 //! ```
 
 use bytes::{Bytes, BytesMut};
+use callring_base::limits::FRAME_BYTES_MAX;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::VERSION;
 use super::frame::Frame;
-use callring_base::limits::FRAME_BYTES_MAX;
 
 const MAGIC: u16 = 0xCA11;
 /// The lowest version that a header may have. Release 0.1.2 stamps 2 on frames for a member whose

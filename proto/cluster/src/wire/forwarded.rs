@@ -5,9 +5,9 @@
 //! key.
 
 use bytes::Bytes;
+use callring_base::ids::{CallId, MemberId};
 
 use super::{Address, Frame, Relay, RelayPayload, decode, encode};
-use callring_base::ids::{CallId, MemberId};
 
 /// A frame from one member to another, as the witness between them receives and sends it.
 #[derive(Clone, Debug, PartialEq, Eq)]

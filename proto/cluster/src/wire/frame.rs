@@ -3,6 +3,8 @@
 //! *Ordered* frames travel on the replication stream, and keep their order within a session. All
 //! others may be reordered, duplicated or lost with a connection.
 
+use callring_base::ids::{Ballot, CallId, MemberId, Version};
+use callring_base::quota::Ban;
 use serde::{Deserialize, Serialize};
 
 use super::logins::LoginReport;
@@ -13,8 +15,6 @@ use super::setup::{
     Abstention, OutcomeBatch, ReservationBatch, SilenceQuery, SilenceReply, Submit,
     TransactionQuery, TransactionReply, Verdicts,
 };
-use callring_base::ids::{Ballot, CallId, MemberId, Version};
-use callring_base::quota::Ban;
 
 /// A message from one member's shard to another's.
 #[derive(Clone, Debug, PartialEq, Eq)]

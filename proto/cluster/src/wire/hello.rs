@@ -9,11 +9,11 @@
 
 use std::net::SocketAddr;
 
+use callring_base::ids::Incarnation;
 use serde::{Deserialize, Serialize};
 
 use super::VERSION;
 use super::codec::DecodeError;
-use callring_base::ids::Incarnation;
 
 /// The format this build writes and reads.
 const HELLO_FORMAT: u8 = 1;

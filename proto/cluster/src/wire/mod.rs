@@ -14,7 +14,6 @@ mod record;
 mod relay;
 mod setup;
 
-pub use crate::stored::strip_envelope;
 pub use codec::{Address, DecodeError, HEADER_BYTES, Header, decode, encode, peek, split};
 pub(crate) use forwarded::Forwarded;
 pub use frame::{
@@ -32,6 +31,8 @@ pub use setup::{
     Abstention, InviteOutcome, OutcomeBatch, Reservation, ReservationBatch, ReservationResult,
     SilenceQuery, SilenceReply, Submit, TransactionQuery, TransactionReply, Verdict, Verdicts,
 };
+
+pub use crate::stored::strip_envelope;
 
 /// The protocol version of every link.
 pub const VERSION: u8 = 4;

@@ -1,9 +1,8 @@
 //! The frames that merge the states of a named record (NAMES.md). States are opaque here.
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-
 use callring_base::ids::{Ballot, CallId, Version};
+use serde::{Deserialize, Serialize};
 
 /// A replica's state, which the owner may lack in part and is asked to merge (N4).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

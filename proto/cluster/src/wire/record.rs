@@ -2,10 +2,9 @@
 //! the owner parses.
 
 use bytes::Bytes;
+use callring_base::ids::{Ballot, CallId, MemberId, Version};
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
-
-use callring_base::ids::{Ballot, CallId, MemberId, Version};
 
 /// The owner that a record is given when it is restored from a store. It counts as gone in every
 /// view, so the call is taken over as after a failure (PROTOCOL.md rule 31).

@@ -4,10 +4,9 @@
 //! gives its kind.
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-
 use callring_base::flow::Flow;
 use callring_base::ids::{Ballot, CallId, MemberId};
+use serde::{Deserialize, Serialize};
 
 /// A message for a call, forwarded to its owner by the member that received it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,10 +5,9 @@
 //! is its *verdict*, and an *objection* is a rejection that it sends unasked.
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-
 use callring_base::flow::Flow;
 use callring_base::ids::{CallId, MemberId};
+use serde::{Deserialize, Serialize};
 
 /// Reservations for calls that the sender has started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,14 +8,15 @@
 //! A response that no leg takes may still need an ACK, a BYE or a CANCEL. The code that calls
 //! [`SipCall::on_response`] sends those, as the returned [`ResponseDisposition`] directs.
 
+use callring_base::flow::Flow;
+use callring_base::limits::FORKS_PER_LEG_MAX;
+use callring_base::time::Instant;
+
 use super::{LegEntry, ResponseDisposition, SipCall, dialog_hash};
 use crate::effect::{EndCause, LegId};
 use crate::leg::{DialState, Leg};
 use crate::message::Message;
 use crate::method::Method;
-use callring_base::flow::Flow;
-use callring_base::limits::FORKS_PER_LEG_MAX;
-use callring_base::time::Instant;
 
 /// The legs to which [`SipCall::adopt_selected`] applies.
 #[derive(Clone, Copy, PartialEq, Eq)]

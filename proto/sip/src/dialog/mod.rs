@@ -15,8 +15,14 @@ pub mod origin;
 pub mod session_timer;
 mod target;
 
+use body::find_sdp;
 use bytes::Bytes;
+use callring_base::flow::Flow;
+use callring_base::peer::is_sips;
+pub use origin::{version, with_next_version};
 use serde::{Deserialize, Serialize};
+pub(crate) use target::{NAT_ROUTE, request_flow};
+pub use target::{NextHop, dialog_target, next_hop, next_hop_of, next_hop_uri, udp_destination};
 
 use super::capabilities::SUPPORTED;
 use super::header::{HeaderName, NameAddr, with_tag, without_tag};
@@ -25,13 +31,6 @@ use super::method::Method;
 use super::nat::{Reachability, endpoint_via, is_callee_behind_nat};
 use super::uri::Uri;
 use super::write::RequestBuilder;
-use callring_base::flow::Flow;
-use callring_base::peer::is_sips;
-
-use body::find_sdp;
-pub use origin::{version, with_next_version};
-pub(crate) use target::{NAT_ROUTE, request_flow};
-pub use target::{NextHop, dialog_target, next_hop, next_hop_of, next_hop_uri, udp_destination};
 
 /// Our role in the INVITE that created the dialog.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

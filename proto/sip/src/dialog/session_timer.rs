@@ -13,13 +13,13 @@
 //! | `asked` | our request |
 //! | `accepted` | the peer's 2xx to our request |
 
+use callring_base::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use crate::header::{HeaderName, Params};
 use crate::message::Message;
 use crate::scan;
 use crate::transaction::timer::{Remaining, after};
-use callring_base::time::{Duration, Instant};
 
 /// The minimum session interval in seconds (RFC 4028 4), and our Min-SE.
 pub const MIN_SE: u32 = 90;

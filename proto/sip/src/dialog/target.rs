@@ -7,11 +7,12 @@
 
 use std::net::SocketAddr;
 
+use callring_base::flow::{Flow, Transport};
+
 use super::Dialog;
 use crate::header::NameAddr;
 use crate::resolve::{Target, target_of};
 use crate::uri::Uri;
-use callring_base::flow::{Flow, Transport};
 
 /// A request's Request-URI, Route values and next hop.
 #[derive(Clone, Debug, PartialEq, Eq)]

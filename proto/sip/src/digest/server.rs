@@ -11,6 +11,8 @@
 
 use std::net::IpAddr;
 
+use callring_base::rng::Rng;
+
 use super::hash::{Algorithm, DigestInput, Hash, Qop, SignedRequest};
 use super::params::DigestParams;
 use crate::header::HeaderName;
@@ -18,7 +20,6 @@ use crate::htdigest::Ha1;
 use crate::locator::{Nonce, Sealer};
 use crate::message::Message;
 use crate::uri::Uri;
-use callring_base::rng::Rng;
 
 /// Issues digest challenges and verifies credentials for one realm.
 #[derive(Clone, Copy, Debug)]
@@ -266,10 +267,11 @@ fn expected_response(fields: &DigestParams<'_>, secret: &str, request: &Message)
 mod tests {
     use std::sync::Arc;
 
+    use callring_base::rng::from_seed;
+
     use super::super::{ChallengeOutcome, DigestClient, Login};
     use super::*;
     use crate::locator::{SealKey, SealKeys};
-    use callring_base::rng::from_seed;
 
     const REALM: &str = "example.com";
 

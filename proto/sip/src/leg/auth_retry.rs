@@ -5,6 +5,8 @@
 //! retry is decided in the same step as the challenge, and is then replicated like any other
 //! request.
 
+use callring_base::time::Instant;
+
 use super::client_transaction::{ClientTx, RequestPurpose};
 use super::dialler::DialState;
 use super::uac::PendingRequest;
@@ -12,7 +14,6 @@ use crate::digest::DigestClient;
 use crate::message::Message;
 use crate::method::Method;
 use crate::write::ResponseBuilder;
-use callring_base::time::Instant;
 
 /// A request that waits to be retried.
 #[derive(Clone, Debug)]

@@ -11,6 +11,8 @@
 //! due.
 
 use bytes::Bytes;
+use callring_base::flow::Flow;
+use callring_base::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::flow_switch::is_inbound;
@@ -20,8 +22,6 @@ use super::server_transactions::{SentResponse, ServerTransactions};
 use crate::transaction::retransmit_2xx::{UnackedSuccess, UnackedSuccessSnapshot};
 use crate::transaction::timer::{after, earliest};
 use crate::transaction::{Action, Failure};
-use callring_base::flow::Flow;
-use callring_base::time::{Duration, Instant};
 
 /// How long to wait for the ACK of a reconnected peer before probing it. Some UAs have given up,
 /// and linphone does not retransmit an ACK on a connection.

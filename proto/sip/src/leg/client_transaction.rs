@@ -16,6 +16,8 @@ use std::hash::Hasher as _;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use callring_base::flow::Flow;
+use callring_base::time::Instant;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
@@ -32,8 +34,6 @@ use crate::transaction::client_non_invite::{ClientNonInvite, ClientNonInviteSnap
 use crate::transaction::key::ClientKey;
 use crate::transaction::{Action, RELIABLE};
 use crate::write::{ResponseBuilder, ack_of};
-use callring_base::flow::Flow;
-use callring_base::time::Instant;
 
 /// The number of retransmissions (7.5 s) after which a server is presumed dead. A live one sends
 /// 100 after 3.5 s (RFC 4320 4.1).

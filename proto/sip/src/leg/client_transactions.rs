@@ -10,6 +10,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use callring_base::flow::{Flow, FlowId};
+use callring_base::time::Instant;
 
 use super::client_transaction::{AckState, ClientTx, InviteState, RequestPurpose, StoredAck};
 use super::outbox::Outbox;
@@ -22,8 +24,6 @@ use crate::transaction::Action;
 use crate::transaction::client_invite::ClientInvite;
 use crate::transaction::key::ClientKey;
 use crate::write::cancel_of;
-use callring_base::flow::{Flow, FlowId};
-use callring_base::time::Instant;
 
 /// A leg's client transactions, in order of creation.
 #[derive(Clone, Debug, Default)]

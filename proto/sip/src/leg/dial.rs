@@ -1,12 +1,12 @@
 //! `Dial`, the parameters of an outgoing call (RFC 3261 8.1.1; RFC 4028 7.1).
 
 use bytes::Bytes;
+use callring_base::flow::Flow;
+use callring_base::time::Duration;
 
 use crate::dialog::NAT_ROUTE;
 use crate::dialog::session_timer::{MIN_SE, REGISTERED_SE};
 use crate::registrar::Binding;
-use callring_base::flow::Flow;
-use callring_base::time::Duration;
 
 /// The default ring timeout, equal to a proxy's Timer C (RFC 3261 16.6).
 const RING_TIMEOUT: Duration = Duration::from_secs(180);

@@ -10,6 +10,8 @@
 //! late provisional response triggers a CANCEL (`SipCall::on_response`).
 
 use bytes::Bytes;
+use callring_base::limits::{T1_X64, TARGET_SILENCE};
+use callring_base::time::{Duration, Instant, millis};
 use serde::{Deserialize, Serialize};
 
 use super::client_transaction::{ClientTx, RequestPurpose};
@@ -25,8 +27,6 @@ use crate::method::Method;
 use crate::resolve::{Target, TargetSet};
 use crate::transaction::timer::{Remaining, after, earliest};
 use crate::uri::Uri;
-use callring_base::limits::{T1_X64, TARGET_SILENCE};
-use callring_base::time::{Duration, Instant, millis};
 
 /// The state of the CANCEL for an initial INVITE.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

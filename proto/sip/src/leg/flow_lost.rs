@@ -7,10 +7,11 @@
 //!
 //! An *outbound* connection is one that we open to the peer in place of the lost one.
 
-use crate::dialog::Dialog;
-use crate::transaction::timer::after;
 use callring_base::flow::{Flow, FlowId};
 use callring_base::time::{Duration, Instant};
+
+use crate::dialog::Dialog;
+use crate::transaction::timer::after;
 
 /// How long a call keeps ringing after the caller's connection is lost. Two of five UAs have given
 /// up by then; the others reconnect within this time.

@@ -8,6 +8,9 @@
 //! A request that may have been delivered, and must not be executed twice, cannot move. The methods
 //! terminate such requests and return their IDs, and the leg completes them as timed out.
 
+use callring_base::flow::{Flow, FlowId};
+use callring_base::time::Instant;
+
 use super::await_ack::AckWait;
 use super::client_transaction::ClientTx;
 use super::client_transactions::ClientTransactions;
@@ -16,8 +19,6 @@ use super::outbox::Outbox;
 use super::server_transactions::ServerTransactions;
 use crate::dialog::Dialog;
 use crate::effect::ClientRequestId;
-use callring_base::flow::{Flow, FlowId};
-use callring_base::time::Instant;
 
 /// Borrows the fields of a leg that are needed to change its flow.
 pub(super) struct FlowSwitcher<'a> {

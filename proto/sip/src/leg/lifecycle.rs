@@ -12,6 +12,8 @@
 //! a *probe*, which is a refresh (an UPDATE or re-INVITE) that tests whether the peer has the
 //! session. A failed probe or an expired session requests a BYE.
 
+use callring_base::time::Instant;
+
 use super::await_ack::{AckTimeout, AckWait, MissingAck, ProbePolicy};
 use super::client_transaction::{ClientOutcome, ClientTx, branch_hash};
 use super::client_transactions::ClientTransactions;
@@ -28,7 +30,6 @@ use crate::dialog::{Dialog, DialogState};
 use crate::effect::EndCause;
 use crate::message::Message;
 use crate::transaction::timer::{after, earliest};
-use callring_base::time::Instant;
 
 /// Whether a leg is active or has ended.
 #[expect(

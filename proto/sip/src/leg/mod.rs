@@ -52,33 +52,8 @@ mod tests;
 mod uac;
 mod uas;
 
-use self::auth_retry::{AuthRetries, without_challenge};
-use self::client_transaction::{ClientOutcome, RequestPurpose};
-use self::dial::DEFAULT_MAX_FORWARDS;
-use self::dialler::Dialler;
-use self::lifecycle::{ActiveState, Lifecycle};
-use self::offers::HeldAnswer;
-use self::outbox::Outbox;
-use self::provisional::Provisionals;
-use self::refresh::RefreshOutcome;
-use self::remote_target_dns::TargetLookup;
-use self::respond::Responder;
-use self::responses::{AckTiming, ResponseHandler};
-use self::uac::{RequestWriter, as_body};
-use self::uas::{Handled, RequestHandler};
-use crate::dialog::offer::Negotiation;
-use crate::dialog::{Dialog, DialogState, has_sdp};
-use crate::effect::{ClientRequestId, Effect, EndCause, Event, Outgoing, OutgoingKind};
-use crate::header::without_tag;
-use crate::message::Message;
-use crate::method::Method;
-use crate::transaction::timer::earliest;
-use crate::uri::Uri;
-use crate::write::BuildError;
 use callring_base::flow::Flow;
 use callring_base::time::Instant;
-
-pub use crate::capabilities::{ALLOW, EVENTS, SUPPORTED, SUPPORTED_VALUE, package};
 pub use client_transaction::branch_hash;
 pub use client_transactions::ClientTransactions;
 pub use dial::Dial;
@@ -93,6 +68,31 @@ pub use server_transactions::{ServerTransactions, reply_flow, server_key};
 pub use snapshot::{LegSnapshot, LegSnapshotExt};
 pub use teardown::HangupOptions;
 pub use uac::{Egress, PendingRequest};
+
+use self::auth_retry::{AuthRetries, without_challenge};
+use self::client_transaction::{ClientOutcome, RequestPurpose};
+use self::dial::DEFAULT_MAX_FORWARDS;
+use self::dialler::Dialler;
+use self::lifecycle::{ActiveState, Lifecycle};
+use self::offers::HeldAnswer;
+use self::outbox::Outbox;
+use self::provisional::Provisionals;
+use self::refresh::RefreshOutcome;
+use self::remote_target_dns::TargetLookup;
+use self::respond::Responder;
+use self::responses::{AckTiming, ResponseHandler};
+use self::uac::{RequestWriter, as_body};
+use self::uas::{Handled, RequestHandler};
+pub use crate::capabilities::{ALLOW, EVENTS, SUPPORTED, SUPPORTED_VALUE, package};
+use crate::dialog::offer::Negotiation;
+use crate::dialog::{Dialog, DialogState, has_sdp};
+use crate::effect::{ClientRequestId, Effect, EndCause, Event, Outgoing, OutgoingKind};
+use crate::header::without_tag;
+use crate::message::Message;
+use crate::method::Method;
+use crate::transaction::timer::earliest;
+use crate::uri::Uri;
+use crate::write::BuildError;
 
 /// One SIP dialog with its transactions, offer/answer state and timers.
 ///

@@ -10,6 +10,7 @@
 //! [gate](crate::effect) until the gate releases it.
 
 use bytes::Bytes;
+use callring_base::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::outbox::Outbox;
@@ -21,7 +22,6 @@ use crate::message::Message;
 use crate::method::Method;
 use crate::scan;
 use crate::transaction::timer::{Remaining, after};
-use callring_base::time::{Duration, Instant};
 
 /// The default and maximum subscription duration in seconds.
 const EXPIRES_S: u32 = 3_600;

@@ -8,6 +8,7 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
+use callring_base::time::{Duration, Instant};
 
 use super::client_transaction::{ClientOutcome, RequestPurpose};
 use super::client_transactions::ClientTransactions;
@@ -24,7 +25,6 @@ use crate::header::HeaderName;
 use crate::message::Message;
 use crate::method::Method;
 use crate::transaction::timer::{Remaining, after, earliest};
-use callring_base::time::{Duration, Instant};
 
 /// The maximum number of retries of a NOTIFY after transient failures.
 const TRIES_MAX: u8 = 10;

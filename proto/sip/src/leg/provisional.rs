@@ -10,6 +10,8 @@
 //! until the record is replicated.
 
 use bytes::Bytes;
+use callring_base::limits::RELIABLES_PER_CALL_MAX;
+use callring_base::time::Instant;
 use serde::{Deserialize, Serialize};
 
 use super::outbox::Outbox;
@@ -21,8 +23,6 @@ use crate::header::RAck;
 use crate::method::Method;
 use crate::transaction::retransmit_1xx::{UnackedProvisional, UnackedProvisionalSnapshot};
 use crate::transaction::{Action, Failure};
-use callring_base::limits::RELIABLES_PER_CALL_MAX;
-use callring_base::time::Instant;
 
 /// The number of values from which the first RSeq is drawn. It must be below 2^31 (RFC 3262 3).
 const FIRST_RSEQ_VALUES: u64 = 0x7fff_fffe;

@@ -7,6 +7,8 @@
 //! Methods return a rejection for a request that they cannot accept.
 
 use bytes::Bytes;
+use callring_base::limits::SUBSCRIPTIONS_PER_CALL_MAX;
+use callring_base::time::Instant;
 use serde::{Deserialize, Serialize};
 
 use super::client_transaction::ClientTx;
@@ -20,8 +22,6 @@ use crate::message::Message;
 use crate::method::Method;
 use crate::scan;
 use crate::transaction::timer::Remaining;
-use callring_base::limits::SUBSCRIPTIONS_PER_CALL_MAX;
-use callring_base::time::Instant;
 
 /// The default and maximum duration of a REFER subscription in seconds.
 const EXPIRES_S: u32 = 180;

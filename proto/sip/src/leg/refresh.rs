@@ -11,6 +11,8 @@
 
 use std::borrow::Cow;
 
+use callring_base::time::{Duration, Instant};
+
 use super::client_transaction::{ClientOutcome, ClientTx, RequestPurpose};
 use super::error::CallError;
 use super::session_timer::{SessionTimerState, TimerPreference};
@@ -21,7 +23,6 @@ use crate::header::HeaderName;
 use crate::message::Message;
 use crate::method::Method;
 use crate::transaction::timer::{after, earliest};
-use callring_base::time::{Duration, Instant};
 
 /// The delay before a blocked refresh is tried again.
 pub(super) const BLOCKED_RETRY: Duration = Duration::from_secs(1);

@@ -5,10 +5,11 @@
 //! callee retransmits. The shard performs the lookup. This state is not replicated: a cluster
 //! member that takes the call over meanwhile uses the INVITE's flow.
 
+use callring_base::flow::{Flow, FlowId};
+
 use crate::dialog::{Dialog, dialog_target, next_hop_uri};
 use crate::resolve::Target;
 use crate::uri::Uri;
-use callring_base::flow::{Flow, FlowId};
 
 /// The state of the DNS lookup for a dialog's next hop.
 #[derive(Clone, Debug, Default)]

@@ -8,6 +8,8 @@
 //!
 //! The `Dial` purpose marks the initial INVITE of an outgoing leg.
 
+use callring_base::time::Instant;
+
 use super::client_transaction::{ClientTx, RequestPurpose};
 use super::client_transactions::ClientTransactions;
 use super::dialler::DialState;
@@ -21,7 +23,6 @@ use crate::effect::{ClientRequestId, Event};
 use crate::header::{HeaderName, rseq};
 use crate::message::Message;
 use crate::method::Method;
-use callring_base::time::Instant;
 
 /// Borrows the fields of a leg that are needed to handle a response in the client transaction `id`.
 pub(super) struct ResponseHandler<'a> {

@@ -10,6 +10,9 @@
 //! outbox, and do not interpret requests or responses.
 
 use bytes::Bytes;
+use callring_base::flow::{Flow, FlowId};
+use callring_base::limits::SERVER_TRANSACTIONS_PER_CALL_MAX;
+use callring_base::time::Instant;
 use serde::{Deserialize, Serialize};
 
 use super::flow_switch::is_inbound;
@@ -22,9 +25,6 @@ use crate::transaction::server_invite::{ServerInvite, ServerInviteSnapshot, Stat
 use crate::transaction::server_non_invite::{ServerNonInvite, ServerNonInviteSnapshot};
 use crate::transaction::{Action, RELIABLE};
 use crate::write::{ResponseBuilder, response_target};
-use callring_base::flow::{Flow, FlowId};
-use callring_base::limits::SERVER_TRANSACTIONS_PER_CALL_MAX;
-use callring_base::time::Instant;
 
 /// The state machine of a server transaction, by the kind of its request.
 #[derive(Clone, Debug)]

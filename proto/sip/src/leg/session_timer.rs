@@ -16,12 +16,13 @@
 
 use std::borrow::Cow;
 
+use callring_base::time::Instant;
+
 use crate::dialog::session_timer::{
     MIN_SE, Refresher, SessionExpires, SessionTimer, min_se, parse_session_expires,
 };
 use crate::header::HeaderName;
 use crate::message::Message;
-use callring_base::time::Instant;
 
 /// The maximum number of consecutive retries after 422. Each proxy on the path may cause one.
 const RETRIES_MAX: u8 = 5;

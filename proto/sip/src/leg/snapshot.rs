@@ -8,6 +8,7 @@
 //! A member restores a snapshot only once it is acknowledged, so it may replay that message for a
 //! retransmitted request (PROTOCOL.md G1).
 
+use callring_base::time::Instant;
 use serde::{Deserialize, Serialize};
 
 use super::Leg;
@@ -33,7 +34,6 @@ use crate::effect::{EndCause, RequestId};
 use crate::stored::min_se;
 use crate::transaction::key::ClientKey;
 use crate::transaction::timer::Remaining;
-use callring_base::time::Instant;
 
 /// The serialisable core state of a leg.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -10,6 +10,7 @@
 //! parts that stay the same, and drops the headers that the writer generates.
 
 use bytes::Bytes;
+use callring_base::flow::Flow;
 use serde::{Deserialize, Serialize};
 
 use super::client_transaction::{AckState, ClientTx, RequestPurpose, StoredAck};
@@ -27,7 +28,6 @@ use crate::effect::ClientRequestId;
 use crate::header::HeaderName;
 use crate::message::Field;
 use crate::method::Method;
-use callring_base::flow::Flow;
 
 /// The values that the shard supplies for an outgoing request.
 #[derive(Clone, Debug)]

@@ -13,6 +13,8 @@
 //! waits.
 
 use bytes::Bytes;
+use callring_base::flow::Flow;
+use callring_base::time::Instant;
 
 use super::client_transaction::branch_hash;
 use super::notifier::Notifier;
@@ -31,8 +33,6 @@ use crate::message::Message;
 use crate::method::Method;
 use crate::screening::unsupported;
 use crate::transaction::key::TransactionKey;
-use callring_base::flow::Flow;
-use callring_base::time::Instant;
 
 /// Handles one request, which arrived on `flow` at `now`.
 pub(super) struct RequestHandler<'a> {

@@ -8,7 +8,9 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use callring_base::flow::{Flow, FlowId, Transport};
 use callring_base::sort::DynSort as _;
+use callring_base::task::Task;
 use serde::{Deserialize, Serialize};
 
 use super::at_servers::AtServers;
@@ -16,8 +18,6 @@ use super::entry::{Contact, EXPIRY_SLACK_MS, Entry, Registered};
 use super::request::{stable_hash, uri_of};
 use crate::resolve::target_of;
 use crate::uri::Uri;
-use callring_base::flow::{Flow, FlowId, Transport};
-use callring_base::task::Task;
 
 /// The maximum number of closed connections recorded per user. Others are discovered when a call
 /// fails.

@@ -12,11 +12,11 @@
 
 use std::collections::BTreeMap;
 
+use callring_base::flow::Flow;
 use callring_base::sort::DynSort as _;
 use serde::{Deserialize, Serialize};
 
 use super::request::{same_uri, stable_hash, uri_of};
-use callring_base::flow::Flow;
 
 /// The maximum number of individual removals per entry. Beyond it, the oldest is folded into
 /// [`Removals::below`].

@@ -15,10 +15,11 @@
 //! | lower | The latest request is recent, and this one has its tag or would undo it. | delayed |
 //! | either | Otherwise. | restart |
 
+use callring_base::flow::Flow;
+
 use super::bindings::{Bindings, flow_hash, superseded};
 use super::entry::{Entry, LastRequest, TOMBSTONE_MS};
 use super::request::{ContactUpdate, RegisterRequest, same_uri, stable_hash};
-use callring_base::flow::Flow;
 
 /// The position of a REGISTER among those of its Call-ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

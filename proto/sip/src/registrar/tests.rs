@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use callring_base::flow::Flow;
+use callring_base::ids::NodeId;
+use callring_base::rng::from_seed;
 use rand::RngExt as _;
 
 use super::*;
 use crate::message::Message;
 use crate::testing::udp_flow;
-use callring_base::flow::Flow;
-use callring_base::ids::NodeId;
-use callring_base::rng::from_seed;
 
 const RULES: RegistrationLimits = RegistrationLimits {
     min_s: 60,

@@ -9,6 +9,8 @@
 //! changes only the expiry and ends within that time is *quiet*: only the owner stores it (N10). A
 //! removed entry stays as a *tombstone*, so that an old replica cannot restore it (N6).
 
+use callring_base::flow::Flow;
+
 use super::bindings::{Bindings, flow_hash, superseded};
 use super::entry::{Contact, Entry, Registered, TOMBSTONE_MS};
 use super::gruu;
@@ -19,7 +21,6 @@ use super::request::{
 use super::sequence::{RegisterOrder, last_request};
 use crate::header::HeaderName;
 use crate::message::Message;
-use callring_base::flow::Flow;
 
 /// The minimum time for which replicas retain an entry beyond its granted expiry. Refreshes within
 /// it need no replication (N10).

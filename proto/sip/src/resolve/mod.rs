@@ -17,26 +17,25 @@ mod target;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use rand::Rng as _;
-
-use super::uri::Uri;
-use crate::transaction::timer::after;
+use answer::DnsAnswer;
+use cache::{Cache, QueryResult};
 pub use callring_base::dns::{Name, Question, Record, RecordData, RecordType, Reply, Srv};
 use callring_base::limits::{
     DNS_QUERY_TIMEOUT, QUERIES_PER_RESOLUTION_MAX, RESOLUTION_TIMEOUT, RESOLUTIONS_MAX,
 };
 use callring_base::rng::{Rng, Seed};
 use callring_base::time::Instant;
-pub use retry_after::retry_after;
-
-use answer::DnsAnswer;
-use cache::{Cache, QueryResult};
 use query::UriQuery;
 pub use query::{SupportedTransports, target_of, transport_of};
+use rand::Rng as _;
 use resolution::{Resolution, Step};
+pub use retry_after::retry_after;
 pub use target::{
     PortSource, ResolveError, ResolvedTarget, Target, TargetSet, Targets, TransportSource,
 };
+
+use super::uri::Uri;
+use crate::transaction::timer::after;
 
 /// Identifies a resolution in progress.
 pub type ResolutionId = u64;

@@ -7,11 +7,10 @@
 use std::fmt;
 use std::net::SocketAddr;
 
-use callring_base::sort::DynSort as _;
-use serde::{Deserialize, Serialize};
-
 use callring_base::dns::{Name, Question};
 use callring_base::flow::Transport;
+use callring_base::sort::DynSort as _;
+use serde::{Deserialize, Serialize};
 
 /// A transport and address to send a request to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -5,8 +5,9 @@
 //! such as an answer with its offer. That restores the order and number of streams that RFC 3264
 //! requires when a UA has omitted some.
 
-use super::Direction;
 use std::fmt;
+
+use super::Direction;
 
 /// The maximum number of streams that are matched with each other, which takes quadratic time.
 pub const STREAMS_MAX: usize = 32;

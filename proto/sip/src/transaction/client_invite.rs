@@ -32,12 +32,12 @@
 //! ```
 
 use bytes::Bytes;
+use callring_base::limits::T1_X64;
+use callring_base::time::Instant;
 use serde::{Deserialize, Serialize};
 
 use super::timer::{Remaining, Retransmit, Timer, TimerName, after};
 use super::{Action, Failure};
-use callring_base::limits::T1_X64;
-use callring_base::time::Instant;
 
 /// An INVITE client transaction. `T` is [`Instant`] while it runs and [`Remaining`] in a
 /// [`ClientInviteSnapshot`].
@@ -285,9 +285,10 @@ impl<T> ClientInvite<T> {
 
 #[cfg(test)]
 mod tests {
+    use callring_base::time::Duration;
+
     use super::super::check::*;
     use super::*;
-    use callring_base::time::Duration;
 
     const HARNESS: Harness<ClientInvite, ClientInviteSnapshot> = Harness {
         states: &[

@@ -27,12 +27,12 @@
 //! ```
 
 use bytes::Bytes;
+use callring_base::limits::{T1_X64, T4};
+use callring_base::time::Instant;
 use serde::{Deserialize, Serialize};
 
 use super::timer::{Remaining, Retransmit, Timer, TimerName, after};
 use super::{Action, Failure};
-use callring_base::limits::{T1_X64, T4};
-use callring_base::time::Instant;
 
 /// A non-INVITE client transaction. `T` is [`Instant`] while it runs and [`Remaining`] in a
 /// [`ClientNonInviteSnapshot`].
@@ -230,9 +230,10 @@ impl<T> ClientNonInvite<T> {
 
 #[cfg(test)]
 mod tests {
+    use callring_base::time::Duration;
+
     use super::super::check::*;
     use super::*;
-    use callring_base::time::Duration;
 
     const HARNESS: Harness<ClientNonInvite, ClientNonInviteSnapshot> = Harness {
         states: &["trying", "proceeding", "completed", "terminated"],

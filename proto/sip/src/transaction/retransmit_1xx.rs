@@ -19,13 +19,13 @@
 //! ```
 
 use bytes::Bytes;
+use callring_base::limits::T1_X64;
+use callring_base::time::Instant;
 use serde::{Deserialize, Serialize};
 
 use super::retransmit::retransmit_until_acknowledged;
 use super::timer::{Remaining, Retransmit, Timer, TimerName, after};
 use super::{Action, Failure};
-use callring_base::limits::T1_X64;
-use callring_base::time::Instant;
 
 /// A reliable provisional response awaiting its PRACK. `T` is [`Instant`] while it runs and
 /// [`Remaining`] in an [`UnackedProvisionalSnapshot`].

@@ -38,12 +38,12 @@
 //! ```
 
 use bytes::Bytes;
+use callring_base::limits::{T1_X64, T4};
+use callring_base::time::Instant;
 use serde::{Deserialize, Serialize};
 
 use super::timer::{Remaining, Retransmit, TRYING_AFTER, Timer, TimerName, after};
 use super::{Action, Failure};
-use callring_base::limits::{T1_X64, T4};
-use callring_base::time::Instant;
 
 /// An INVITE server transaction. `T` is [`Instant`] while it runs and [`Remaining`] in a
 /// [`ServerInviteSnapshot`].
@@ -357,9 +357,10 @@ impl<T> ServerInvite<T> {
 
 #[cfg(test)]
 mod tests {
+    use callring_base::time::Duration;
+
     use super::super::check::*;
     use super::*;
-    use callring_base::time::Duration;
 
     const HARNESS: Harness<ServerInvite, ServerInviteSnapshot> = Harness {
         states: &[

@@ -28,12 +28,12 @@
 //! ```
 
 use bytes::Bytes;
+use callring_base::limits::T1_X64;
+use callring_base::time::Instant;
 use serde::{Deserialize, Serialize};
 
 use super::timer::{Remaining, Timer, TimerName, after};
 use super::{Action, Failure};
-use callring_base::limits::T1_X64;
-use callring_base::time::Instant;
 
 /// A non-INVITE server transaction. `T` is [`Instant`] while it runs and [`Remaining`] in a
 /// [`ServerNonInviteSnapshot`].
@@ -263,9 +263,10 @@ impl<T> ServerNonInvite<T> {
 
 #[cfg(test)]
 mod tests {
+    use callring_base::time::Duration;
+
     use super::super::check::*;
     use super::*;
-    use callring_base::time::Duration;
 
     const HARNESS: Harness<ServerNonInvite, ServerNonInviteSnapshot> = Harness {
         states: &["trying", "proceeding", "completed", "terminated"],

@@ -1,10 +1,9 @@
 //! Transaction timers (RFC 3261 17 and Annex A, RFC 6026 7), and their form in snapshots. Timers
 //! need no cancelling: each deadline is part of its state, so a stale wake-up finds nothing due.
 
-use serde::{Deserialize, Serialize};
-
 use callring_base::limits::{T1, T2};
 use callring_base::time::{Duration, Instant, millis};
+use serde::{Deserialize, Serialize};
 
 /// How long the TU (transaction user) has to respond to an INVITE over UDP before 100 is sent (RFC
 /// 3261 17.2.1).

@@ -7,12 +7,6 @@
 
 use std::sync::Arc;
 
-use super::failed_logins::Block;
-use super::heavy_hitters::SourceClass;
-use super::login_table::{Verifier, prefix_of};
-use super::registered_endpoints::Learnt;
-use super::{Admission, AdmissionControl, classify};
-use crate::io::Input;
 use callring_base::flow::Flow;
 use callring_base::quota::{Net, Quotas};
 use callring_base::time::{Instant, millis};
@@ -23,6 +17,13 @@ use callring_sip::digest::relay::LoginOutcome;
 use callring_sip::header::HeaderName;
 use callring_sip::message::Message;
 use callring_sip::method::Method;
+
+use super::failed_logins::Block;
+use super::heavy_hitters::SourceClass;
+use super::login_table::{Verifier, prefix_of};
+use super::registered_endpoints::Learnt;
+use super::{Admission, AdmissionControl, classify};
+use crate::io::Input;
 
 fn endpoint_of(flow: &Flow, login: u64) -> LoginEndpoint {
     LoginEndpoint {

@@ -22,14 +22,6 @@ mod shedding;
 mod unverified;
 
 use bytes::Bytes;
-
-use self::bans::BanList;
-use self::heavy_hitters::{Load, SourceClass, SourceEntry, SourceTable, TICKS_PER_SECOND};
-use self::login_table::LoginTable;
-use self::rejections::ReportBudget;
-use self::shedding::LoadShedder;
-use super::common::{LocalNode, Outbox, ShardStats};
-use crate::io::{Input, Output, SourceSummary, SourcesSummary};
 use callring_app::{Apps, PeerTable};
 use callring_base::flow::Flow;
 use callring_base::ids::MemberId;
@@ -39,6 +31,14 @@ use callring_base::time::{Duration, Instant};
 use callring_cluster::wire::{Address, Bans, Frame};
 use callring_sip::locator::Sealer;
 use callring_sip::message::Message;
+
+use self::bans::BanList;
+use self::heavy_hitters::{Load, SourceClass, SourceEntry, SourceTable, TICKS_PER_SECOND};
+use self::login_table::LoginTable;
+use self::rejections::ReportBudget;
+use self::shedding::LoadShedder;
+use super::common::{LocalNode, Outbox, ShardStats};
+use crate::io::{Input, Output, SourceSummary, SourcesSummary};
 
 /// The work units of a request. An ACK, a BYE or a response costs one, and each kilobyte one more.
 const WORK_REQUEST: u32 = 4;

@@ -8,16 +8,17 @@
 
 use std::net::SocketAddr;
 
-use super::AdmissionControl;
-use super::reasons::{explanation_of, reason_of};
-use crate::io::{Output, RejectedRequest, Step};
-use crate::shard::common::{position_key, truncate_text};
 use callring_base::escape::Escaped;
 use callring_base::flow::Flow;
 use callring_base::quota::Net;
 use callring_base::reason::Reason;
 use callring_sip::message::Message;
 use callring_sip::method::Method;
+
+use super::AdmissionControl;
+use super::reasons::{explanation_of, reason_of};
+use crate::io::{Output, RejectedRequest, Step};
+use crate::shard::common::{position_key, truncate_text};
 
 /// The maximum number of rejections reported as trace events per second, in total and per source. A
 /// flood therefore neither fills the trace queue nor hides other sources' rejections.

@@ -5,13 +5,14 @@
 //! Such a source is *unverified*. Its requests are limited to `unverified_per_s`, and the server's
 //! responses show which of its logins fail. Logins that keep failing are then blocked here.
 
-use super::heavy_hitters::SourceEntry;
-use super::{AdmissionControl, classify};
 use callring_base::flow::Flow;
 use callring_base::quota::Net;
 use callring_base::time::Instant;
 use callring_sip::digest::relay::{DigestRelay, LoginOutcome};
 use callring_sip::message::Message;
+
+use super::heavy_hitters::SourceEntry;
+use super::{AdmissionControl, classify};
 
 /// A source may use the requests of this many seconds at once, as when an office starts.
 const BURST_S: u64 = 30;

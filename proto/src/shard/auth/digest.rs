@@ -7,11 +7,6 @@
 //! A caller must therefore run [`Authenticator::look_up_user_or_reject`] before
 //! [`Authenticator::authenticate`]. That step also rejects a login that has failed too often.
 
-use super::connection_auth::asserted_identity;
-use super::http_directory::{Account, LookupStatus};
-use super::state::{AuthState, full_name};
-use crate::shard::admission::{Admission, AdmissionControl};
-use crate::shard::transport::Sender;
 use callring_base::flow::Flow;
 use callring_base::reason::{EndedBy, Reason};
 use callring_sip::digest::relay::LoginOutcome;
@@ -19,6 +14,12 @@ use callring_sip::digest::{AuthResult, Source};
 use callring_sip::header::HeaderName;
 use callring_sip::message::Message;
 use callring_sip::method::Method;
+
+use super::connection_auth::asserted_identity;
+use super::http_directory::{Account, LookupStatus};
+use super::state::{AuthState, full_name};
+use crate::shard::admission::{Admission, AdmissionControl};
+use crate::shard::transport::Sender;
 
 /// Borrows the shard state that is needed to verify credentials and to send challenges.
 pub(crate) struct Authenticator<'a> {

@@ -9,10 +9,6 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-
-use crate::io::Output;
-use crate::shard::transport::Sender;
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
 use callring_base::limits::CONTACTS_MAX;
@@ -24,6 +20,10 @@ use callring_sip::locator::Sealer;
 use callring_sip::message::Message;
 use callring_sip::registrar::aor_of;
 use callring_sip::uri::Uri;
+use serde::{Deserialize, Serialize};
+
+use crate::io::Output;
+use crate::shard::transport::Sender;
 
 /// The task key of directory lookups. No call or named record has this key.
 pub(crate) const DIRECTORY: CallId = CallId {

@@ -6,7 +6,6 @@
 
 use std::sync::Arc;
 
-use super::http_directory::{Account, Directory, UserQuery, request_hash};
 use callring_app::{Apps, Command};
 use callring_base::flow::Flow;
 use callring_sip::digest::{ClaimedIdentity, DigestServer, Source, realm_of};
@@ -17,6 +16,8 @@ use callring_sip::message::Message;
 use callring_sip::method::Method;
 use callring_sip::registrar::aor_among;
 use callring_sip::registrar::proxied::is_proxied;
+
+use super::http_directory::{Account, Directory, UserQuery, request_hash};
 
 /// The header fields that carry challenges or credentials.
 const AUTH_HEADERS: [HeaderName; 4] = [

@@ -10,14 +10,6 @@ use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use super::CallRunner;
-use super::dial::Resolution;
-use super::requests::DEFER_TIMEOUT;
-use crate::io::Step;
-use crate::shard::call_state::InstantCount;
-use crate::shard::common::truncate_text;
-use crate::shard::registrar::{keep_best_binding_per_ua, request_bindings};
-use crate::shard::transport::DnsResult;
 use callring_app::{
     CallContext, Command, Event, PeerLimitExceeded, Phones, Reply, Task, TaskError, TaskId,
 };
@@ -28,6 +20,15 @@ use callring_sip::digest::relay::LoginOutcome;
 use callring_sip::effect::LegId;
 use callring_sip::leg::{CallError, Leg};
 use callring_sip::locator::Sealer;
+
+use super::CallRunner;
+use super::dial::Resolution;
+use super::requests::DEFER_TIMEOUT;
+use crate::io::Step;
+use crate::shard::call_state::InstantCount;
+use crate::shard::common::truncate_text;
+use crate::shard::registrar::{keep_best_binding_per_ua, request_bindings};
+use crate::shard::transport::DnsResult;
 
 /// The maximum number of events that one event may cause in a chain, through legs that fail to
 /// start.

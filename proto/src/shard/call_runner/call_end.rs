@@ -4,15 +4,16 @@
 //! waits at the gate, like any other output, until that record is replicated. Each later owner
 //! submits it again until the record shows that all sinks have confirmed it (PROTOCOL.md rule 33).
 
+use callring_base::cdr::Cdr;
+use callring_base::reason::{EndedBy, Reason};
+use callring_base::time::{Instant, millis};
+use callring_sip::leg::Leg;
+
 use super::CallRunner;
 use crate::io::{CallEnd, Output};
 use crate::shard::call_state::{CallAges, Delivery, from_and_to, uri_of};
 use crate::shard::cdr_queue::sink_bits;
 use crate::shard::common::QueuedCdr;
-use callring_base::cdr::Cdr;
-use callring_base::reason::{EndedBy, Reason};
-use callring_base::time::{Instant, millis};
-use callring_sip::leg::Leg;
 
 impl CallRunner<'_> {
     /// Returns the call's age in milliseconds.

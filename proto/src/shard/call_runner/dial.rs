@@ -7,9 +7,6 @@
 
 use std::net::SocketAddr;
 
-use crate::io::Step;
-use crate::shard::context::ShardContext;
-use crate::shard::transport::{DnsRequester, DnsResult, usable_first};
 use callring_app::Event;
 use callring_base::flow::{Flow, Transport};
 use callring_base::ids::CallId;
@@ -20,6 +17,10 @@ use callring_sip::effect::{EndCause, LegId};
 use callring_sip::leg::{CallError, Dial};
 use callring_sip::message::Message;
 use callring_sip::resolve::{Target, TargetSet, retry_after};
+
+use crate::io::Step;
+use crate::shard::context::ShardContext;
+use crate::shard::transport::{DnsRequester, DnsResult, usable_first};
 
 /// When the flow for an outgoing INVITE is selected.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -18,15 +18,6 @@ mod requests;
 mod server_probe;
 
 use bytes::Bytes;
-
-use self::dial::Dialer;
-pub(crate) use self::dial::{FlowSelection, apply_peer_rules, note_overload};
-pub(crate) use self::in_dialog_auth::{InDialogAuth, SenderCheck};
-use self::reconnect::FlowRepair;
-use self::requests::RequestSender;
-use super::call_state::{ActiveCall, InstantCount};
-use super::common::{GatedOutput, Trigger, earliest};
-use super::context::ShardContext;
 use callring_app::Event;
 use callring_app::internal_dialog::is_internal;
 use callring_base::flow::Flow;
@@ -37,6 +28,15 @@ use callring_sip::call::PendingLeg;
 use callring_sip::effect::{Class, Effect, Event as SipEvent, LegId, Outgoing};
 use callring_sip::leg::Leg;
 use callring_sip::message::Message;
+
+use self::dial::Dialer;
+pub(crate) use self::dial::{FlowSelection, apply_peer_rules, note_overload};
+pub(crate) use self::in_dialog_auth::{InDialogAuth, SenderCheck};
+use self::reconnect::FlowRepair;
+use self::requests::RequestSender;
+use super::call_state::{ActiveCall, InstantCount};
+use super::common::{GatedOutput, Trigger, earliest};
+use super::context::ShardContext;
 
 /// The maximum number of iterations in one run of a call. Each sends a message or delivers an
 /// event.

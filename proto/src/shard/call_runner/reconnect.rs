@@ -7,10 +7,6 @@
 //! registers again, which the owner of its bindings reports to this call (F4.2). Until one of these
 //! happens, the leg's own requests wait.
 
-use super::in_dialog_auth::{has_same_tls_identity, is_same_source};
-use crate::shard::context::ShardContext;
-use crate::shard::registrar::{PushReason, push_task, request_bindings};
-use crate::shard::transport::{AddressStatus, DnsResult, Reconnect, usable_first};
 use callring_app::Binding;
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
@@ -27,6 +23,11 @@ use callring_sip::method::Method;
 use callring_sip::registrar::{aor_among, aor_of, proxied};
 use callring_sip::resolve::{Target, Targets};
 use callring_sip::uri::Uri;
+
+use super::in_dialog_auth::{has_same_tls_identity, is_same_source};
+use crate::shard::context::ShardContext;
+use crate::shard::registrar::{PushReason, push_task, request_bindings};
+use crate::shard::transport::{AddressStatus, DnsResult, Reconnect, usable_first};
 
 /// Why the next hop of an established leg has been resolved.
 #[derive(Clone, Copy, PartialEq, Eq)]

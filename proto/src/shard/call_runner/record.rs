@@ -5,14 +5,15 @@
 //! at its INVITE or at its answer (SIP.md S4). It gets one earlier if a successor would need it, as
 //! for outgoing legs, tasks or a CDR. From then on, every change is written.
 
-use super::CallRunner;
-use crate::shard::call_state::ActiveCall;
-use crate::shard::stored;
 use callring_base::limits::APP_STATE_BYTES_MAX;
 use callring_base::time::Instant;
 use callring_cluster::policy::ReplicateFrom;
 use callring_cluster::wire::Ending;
 use callring_sip::effect::EndCause;
+
+use super::CallRunner;
+use crate::shard::call_state::ActiveCall;
+use crate::shard::stored;
 
 /// The encoded state of a call's application.
 pub(crate) struct AppState {

@@ -9,9 +9,6 @@
 
 use std::net::SocketAddr;
 
-use crate::io::Step;
-use crate::shard::call_state::DeferredRequest;
-use crate::shard::context::ShardContext;
 use callring_app::{InDialogRequest, PeerRules};
 use callring_base::ids::CallId;
 use callring_base::time::{Duration, Instant};
@@ -21,6 +18,10 @@ use callring_sip::dialog::next_hop;
 use callring_sip::effect::{EndCause, LegId, Outgoing};
 use callring_sip::leg::{CallError, DialState, Egress, Leg, OwedRequest};
 use callring_sip::method::Method;
+
+use crate::io::Step;
+use crate::shard::call_state::DeferredRequest;
+use crate::shard::context::ShardContext;
 
 /// The retry delay for a request whose CSeq number is not leased yet.
 const LEASE_WAIT: Duration = Duration::from_millis(50);

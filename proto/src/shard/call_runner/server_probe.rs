@@ -4,12 +4,13 @@
 //! which is the number that identifies a request's response. The response is intercepted by that
 //! mark. The result is left in the call for the monitor to collect.
 
+use callring_app::{Event, InDialogRequest, Leg, LegId, Message, Method, RedialStage};
+use callring_base::time::{Duration, Instant};
+
 use super::CallRunner;
 use super::requests::DEFER_TIMEOUT;
 use crate::io::Step;
 use crate::shard::call_state::ProbeResult;
-use callring_app::{Event, InDialogRequest, Leg, LegId, Message, Method, RedialStage};
-use callring_base::time::{Duration, Instant};
 
 /// The mark of a probe, whose response the application does not receive.
 const PROBE_MARK: u32 = u32::MAX - 1;

@@ -8,10 +8,6 @@
 //! A cause with a status explains only a rejection with that status: a busy callee explains the 486
 //! that the caller gets. A cause without one, such as a hang-up on another leg, explains any end.
 
-use serde::{Deserialize, Serialize};
-
-use super::{from_and_to, uri_of};
-use crate::shard::common::truncate_text;
 use callring_app::{Dial, Event};
 use callring_base::cdr::{CdrLeg, CdrTransfer};
 use callring_base::limits::LEGS_PER_CALL_MAX;
@@ -22,6 +18,10 @@ use callring_sip::effect::{EndCause, LegId};
 use callring_sip::leg::Leg;
 use callring_sip::message::Message;
 use callring_sip::method::Method;
+use serde::{Deserialize, Serialize};
+
+use super::{from_and_to, uri_of};
+use crate::shard::common::truncate_text;
 
 /// The maximum number of causes that are remembered.
 const CAUSES_MAX: usize = 8;

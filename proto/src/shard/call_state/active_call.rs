@@ -3,14 +3,6 @@
 use std::any::Any;
 use std::sync::Arc;
 
-use super::accounting::{Accounting, CdrCoverage};
-use super::anti_amplification::SendBudget;
-use super::index_entry::IndexEntry;
-use super::lingering::Lingering;
-use super::pending_setup::PendingSetup;
-use super::snapshot::CallSnapshot;
-use super::tasks::Tasks;
-use crate::shard::common::earliest;
 use callring_app::{AnyApp, AppStateError, Apps, Event, InDialogRequest, SignalRejection, TimerId};
 use callring_base::flow::Flow;
 use callring_base::limits::PEERS_PER_CALL_MAX;
@@ -22,6 +14,15 @@ use callring_sip::header::NameAddr;
 use callring_sip::leg::Leg;
 use callring_sip::message::Message;
 use callring_sip::resolve::TargetSet;
+
+use super::accounting::{Accounting, CdrCoverage};
+use super::anti_amplification::SendBudget;
+use super::index_entry::IndexEntry;
+use super::lingering::Lingering;
+use super::pending_setup::PendingSetup;
+use super::snapshot::CallSnapshot;
+use super::tasks::Tasks;
+use crate::shard::common::earliest;
 
 /// The maximum number of application timers per call. Further timers are not set.
 const TIMERS_MAX: usize = 32;

@@ -6,10 +6,10 @@
 //! that won.
 
 use bytes::Bytes;
-
-use crate::shard::common::{GatedOutput, Trigger};
 use callring_base::flow::Flow;
 use callring_sip::message::Message;
+
+use crate::shard::common::{GatedOutput, Trigger};
 
 /// The maximum number of requests buffered while a call's reservation is pending.
 const BUFFERED_MAX: usize = 4;

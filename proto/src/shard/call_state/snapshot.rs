@@ -1,14 +1,15 @@
 //! A call as its record describes it, before it is restored.
 
-use super::accounting::Accounting;
-use super::lingering::Lingering;
-use super::tasks::Tasks;
 use callring_app::TimerId;
 use callring_base::time::Instant;
 use callring_sip::call::{OtherLegsSnapshot, SipCall};
 use callring_sip::dialog::Dialog;
 use callring_sip::effect::LegId;
 use callring_sip::leg::{LegSnapshot, LegSnapshotExt, PendingInviteSnapshot};
+
+use super::accounting::Accounting;
+use super::lingering::Lingering;
+use super::tasks::Tasks;
 
 /// The replicated part of an [`ActiveCall`](super::ActiveCall). Times are durations, because the
 /// members' clocks differ.

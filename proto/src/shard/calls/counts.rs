@@ -7,11 +7,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::io::{CallCounts, Input, Output};
-use crate::shard::common::forward;
 use callring_app::Apps;
 use callring_base::map::{KeyedState, Map};
 use callring_base::time::{Duration, Instant};
+
+use crate::io::{CallCounts, Input, Output};
+use crate::shard::common::forward;
 
 /// A limit of at least this many calls per shard is divided evenly among the shards instead. The
 /// random imbalance between them is then at most a tenth.

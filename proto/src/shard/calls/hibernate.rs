@@ -5,16 +5,17 @@
 //!
 //! Ended calls leave the table here too.
 
-use super::table::HibernatedCall;
-use super::{CallsHandler, Drive};
-use crate::shard::call_runner::next_wakeup;
-use crate::shard::stored;
 use callring_base::ids::CallId;
 use callring_base::limits::{IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_WINDOW};
 use callring_base::time::{Duration, Instant};
 use callring_cluster::wire::InviteOutcome;
 use callring_sip::effect::EndCause;
 use callring_sip::leg::Leg;
+
+use super::table::HibernatedCall;
+use super::{CallsHandler, Drive};
+use crate::shard::call_runner::next_wakeup;
+use crate::shard::stored;
 
 /// How long a call must be idle before it hibernates. Short calls are thus never compressed.
 const IDLE_MIN: Duration = Duration::from_millis(250);

@@ -6,17 +6,6 @@
 //! driven (see [`CallsHandler::drive`]).
 
 use bytes::Bytes;
-
-use super::target_refresh::RefreshReason;
-use super::{CallsHandler, Drive};
-use crate::io::{Output, Step};
-use crate::shard::call_runner::{CallRunner, InDialogAuth, SenderCheck};
-use crate::shard::call_state::ActiveCall;
-use crate::shard::common::{GatedOutput, Requester, RunId, Trigger};
-use crate::shard::context::ShardContext;
-use crate::shard::stored;
-use crate::shard::trace::reason_step;
-use crate::shard::transport::DnsResult;
 use callring_app::internal_dialog::is_internal;
 use callring_app::{Event, Signal};
 use callring_base::error::{SignalError, SignalRejection};
@@ -31,6 +20,17 @@ use callring_sip::dialog::{DialogState, has_sdp};
 use callring_sip::effect::LegId;
 use callring_sip::message::Message;
 use callring_sip::method::Method;
+
+use super::target_refresh::RefreshReason;
+use super::{CallsHandler, Drive};
+use crate::io::{Output, Step};
+use crate::shard::call_runner::{CallRunner, InDialogAuth, SenderCheck};
+use crate::shard::call_state::ActiveCall;
+use crate::shard::common::{GatedOutput, Requester, RunId, Trigger};
+use crate::shard::context::ShardContext;
+use crate::shard::stored;
+use crate::shard::trace::reason_step;
+use crate::shard::transport::DnsResult;
 
 /// When the sender of a signal gets its acknowledgement.
 pub(crate) enum SignalAck {

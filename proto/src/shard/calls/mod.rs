@@ -20,6 +20,12 @@ mod target_refresh;
 pub(super) mod task_right;
 
 use bytes::Bytes;
+use callring_app::Event;
+use callring_base::ids::CallId;
+use callring_base::time::Instant;
+use callring_cluster::wire::InviteOutcome;
+use callring_sip::effect::{LegId, Outgoing};
+use callring_sip::leg::Leg;
 
 pub(crate) use self::counts::NodeCounts;
 pub(crate) use self::inputs::SignalAck;
@@ -32,12 +38,6 @@ use super::call_runner::{CallRunner, RunResult};
 use super::call_state::ActiveCall;
 use super::common::{GatedOutput, Trigger};
 use super::context::ShardContext;
-use callring_app::Event;
-use callring_base::ids::CallId;
-use callring_base::time::Instant;
-use callring_cluster::wire::InviteOutcome;
-use callring_sip::effect::{LegId, Outgoing};
-use callring_sip::leg::Leg;
 
 /// Whether a call has more to do after a step.
 #[must_use]

@@ -10,6 +10,13 @@
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 
+use callring_base::flow::Flow;
+use callring_base::ids::CallId;
+use callring_base::limits::{T1, T1_X64};
+use callring_base::time::{Duration, Instant};
+use callring_sip::dialog::{Dialog, DialogState};
+use callring_sip::effect::{EndCause, LegId};
+
 use super::CallsHandler;
 use super::server_monitor::{LossCause, MonitorAction, PROBE_TIMEOUT};
 use crate::shard::call_state::ProbeResult;
@@ -18,12 +25,6 @@ use crate::shard::config::Scope;
 use crate::shard::context::ShardContext;
 use crate::shard::orphan_dialogs::OrphanDialogs;
 use crate::shard::peers::check_port;
-use callring_base::flow::Flow;
-use callring_base::ids::CallId;
-use callring_base::limits::{T1, T1_X64};
-use callring_base::time::{Duration, Instant};
-use callring_sip::dialog::{Dialog, DialogState};
-use callring_sip::effect::{EndCause, LegId};
 
 /// The dialogs that one shard keeps for unreachable servers, and for how long.
 const DIALOGS_MAX: usize = 10_000;

@@ -15,7 +15,6 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 
-use crate::shard::call_state::{ActiveCall, ProbeResult};
 use callring_app::PeerTable;
 use callring_base::ids::CallId;
 use callring_base::peer::{DrainMode, STALL_MAX};
@@ -24,6 +23,8 @@ use callring_sip::dialog::DialogState;
 use callring_sip::effect::LegId;
 use callring_sip::leg::Leg;
 use callring_sip::method::Method;
+
+use crate::shard::call_state::{ActiveCall, ProbeResult};
 
 /// The interval between two rounds, and the legs of one server that each round handles. The
 /// remaining servers thus get at most 320 redials per second from one shard.

@@ -5,10 +5,6 @@
 //! one continues. That call writes its record and releases the outputs that it has held. The others
 //! are dropped, and cancel any legs that they have dialled.
 
-use super::{CallsHandler, Drive};
-use crate::io::Step;
-use crate::shard::call_state::PendingSetup;
-use crate::shard::common::Trigger;
 use callring_base::ids::CallId;
 use callring_base::time::{Instant, micros};
 use callring_cluster::wire;
@@ -16,6 +12,11 @@ use callring_sip::effect::EndCause;
 use callring_sip::leg::Leg;
 use callring_sip::message::Message;
 use callring_sip::transaction::key::TransactionKey;
+
+use super::{CallsHandler, Drive};
+use crate::io::Step;
+use crate::shard::call_state::PendingSetup;
+use crate::shard::common::Trigger;
 
 /// What remains of a call whose reservation was denied.
 pub(crate) struct DeniedCall {

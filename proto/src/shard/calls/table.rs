@@ -8,14 +8,6 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 
-use super::counts::{Counts, NodeCounts};
-use super::ended::EndedCalls;
-use super::server_loss::GivenUpDialogs;
-use super::server_monitor::ServerMonitor;
-use crate::io::{CallCounts, Output};
-use crate::shard::admission::CallLoad;
-use crate::shard::call_state::{ActiveCall, SourceHash};
-use crate::shard::common::earliest;
 use callring_app::PeerTable;
 use callring_base::ids::CallId;
 use callring_base::limits::{SETUPS_MAX, SETUPS_PER_SOURCE_MAX};
@@ -27,6 +19,15 @@ use callring_sip::dialog::{DialogRole, DialogState};
 use callring_sip::effect::LegId;
 use callring_sip::locator::Sealer;
 use callring_sip::transaction::key::TransactionKey;
+
+use super::counts::{Counts, NodeCounts};
+use super::ended::EndedCalls;
+use super::server_loss::GivenUpDialogs;
+use super::server_monitor::ServerMonitor;
+use crate::io::{CallCounts, Output};
+use crate::shard::admission::CallLoad;
+use crate::shard::call_state::{ActiveCall, SourceHash};
+use crate::shard::common::earliest;
 
 /// The index data of a hibernated call.
 #[derive(Debug, Default)]

@@ -6,12 +6,6 @@
 //! UA uses the address of a former owner that drains, or of a failed edge node (one that only
 //! receives SIP for the other members).
 
-use super::CallsHandler;
-use super::target_refresh::{BATCH, RefreshReason};
-use crate::io::Step;
-use crate::shard::call_state::dialog_hash;
-use crate::shard::common::Trigger;
-use crate::shard::stored;
 use callring_base::ids::{CallId, MemberId};
 use callring_base::time::{Duration, Instant};
 use callring_cluster::wire::Record;
@@ -21,6 +15,13 @@ use callring_sip::effect::{EndCause, LegId};
 use callring_sip::leg::Leg;
 use callring_sip::message::Message;
 use callring_sip::method::Method;
+
+use super::CallsHandler;
+use super::target_refresh::{BATCH, RefreshReason};
+use crate::io::Step;
+use crate::shard::call_state::dialog_hash;
+use crate::shard::common::Trigger;
+use crate::shard::stored;
 
 /// The circumstances in which this member has become the owner of a call.
 #[derive(Clone, Copy)]

@@ -8,13 +8,6 @@
 
 use std::collections::BTreeSet;
 
-use super::refresh_window::RefreshWindow;
-use super::second_refresh::{SecondRefreshes, has_pending_refresh};
-use super::table::CallTable;
-use crate::shard::call_state::ActiveCall;
-use crate::shard::common::earliest;
-use crate::shard::context::ShardContext;
-use crate::shard::transport::AddressStatus;
 use callring_base::ids::CallId;
 use callring_base::map::RING_SEGMENTS;
 use callring_base::time::{Duration, Instant};
@@ -22,6 +15,14 @@ use callring_cluster::view::{MemberInfo, View};
 use callring_sip::dialog::DialogState;
 use callring_sip::effect::LegId;
 use callring_sip::leg::Leg;
+
+use super::refresh_window::RefreshWindow;
+use super::second_refresh::{SecondRefreshes, has_pending_refresh};
+use super::table::CallTable;
+use crate::shard::call_state::ActiveCall;
+use crate::shard::common::earliest;
+use crate::shard::context::ShardContext;
+use crate::shard::transport::AddressStatus;
 
 /// The delay before the first refresh, so that the UA's own pending request is served first.
 const REFRESH_DELAY: Duration = Duration::from_millis(200);

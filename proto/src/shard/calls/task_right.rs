@@ -5,10 +5,11 @@
 //! then run the same task. The runtime therefore asks before it starts a run, and repeatedly until
 //! the run ends.
 
-use super::CallsHandler;
-use crate::shard::common::is_position_key;
 use callring_base::task::TaskRun;
 use callring_base::time::Instant;
+
+use super::CallsHandler;
+use crate::shard::common::is_position_key;
 
 /// Whether a run of a task may have effects now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,15 +6,15 @@
 //! only in encoded form).
 
 use bytes::Bytes;
-
-use super::QueuedCdr;
-use crate::shard::commit_policy::{TASK, Wait, wait};
 use callring_base::flow::Flow;
 use callring_base::ids::{CallId, MemberId};
 use callring_base::task::TaskRun;
 use callring_base::time::Instant;
 use callring_cluster::Cluster;
 use callring_sip::effect::{Class, LegId, Outgoing};
+
+use super::QueuedCdr;
+use crate::shard::commit_policy::{TASK, Wait, wait};
 
 /// Identifies a pending control request.
 #[derive(Clone, Copy, Debug)]

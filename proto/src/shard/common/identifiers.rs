@@ -11,9 +11,6 @@
 
 use std::sync::Arc;
 
-use rand::Rng as _;
-
-use super::node::LocalNode;
 use callring_base::flow::Flow;
 use callring_base::ids::{CallId, KINDS, NodeId, USER};
 use callring_base::rng::{self, Rng, Seed};
@@ -23,6 +20,9 @@ use callring_sip::locator::{Locator, Sealer, owner_hint};
 use callring_sip::message::Message;
 use callring_sip::registrar::aor_in;
 use callring_sip::transaction::key::TransactionKey;
+use rand::Rng as _;
+
+use super::node::LocalNode;
 
 /// Returns a key that names no call or record, but only a position on the hash ring. It serves to
 /// route a message that belongs to no call, such as a ping, to the shard for that position.

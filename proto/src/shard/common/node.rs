@@ -4,11 +4,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::shard::config::ShardConfig;
 use callring_base::flow::Flow;
 use callring_base::ids::{MemberId, shard_of};
 use callring_base::time::Instant;
 use callring_cluster::view::{MemberInfo, MemberState, View};
+
+use crate::shard::config::ShardConfig;
 
 /// This shard's place in its node, and the node's place in the cluster.
 pub(crate) struct LocalNode {

@@ -2,10 +2,11 @@
 
 use std::collections::VecDeque;
 
-use super::node::LocalNode;
-use crate::io::{ControlResponse, Input, Output};
 use callring_base::ids::MemberId;
 use callring_cluster::wire::{self, Address, Frame};
+
+use super::node::LocalNode;
+use crate::io::{ControlResponse, Input, Output};
 
 /// The outputs that the runtime has not polled yet, oldest first.
 #[derive(Default)]

@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-
 use callring_base::ids::CallId;
 use callring_base::time::{Duration, Instant};
 

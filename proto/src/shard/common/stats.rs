@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::io::{DutyKind, FlowSummary, Histogram};
 use callring_base::reason::Outcome;
 use callring_base::time::{Duration, micros};
 use callring_cluster::stats::{Buckets, MICROS};
+
+use crate::io::{DutyKind, FlowSummary, Histogram};
 
 /// Histogram bounds for how long UAs stay disconnected, in microseconds: 0.1 s to 3 minutes.
 const DISCONNECT_BOUNDS: &[u64] = &[

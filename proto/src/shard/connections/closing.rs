@@ -7,12 +7,13 @@
 
 use std::collections::BTreeSet;
 
+use callring_base::flow::Flow;
+use callring_base::time::{Duration, Instant};
+
 use super::state::DrainState;
 use super::{ClosedConnection, ConnectionTable};
 use crate::io::Output;
 use crate::shard::context::ShardContext;
-use callring_base::flow::Flow;
-use callring_base::time::{Duration, Instant};
 
 /// The interval between the checks of a [`SoleConnection`].
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -21,6 +21,14 @@ mod transaction_table;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use callring_base::flow::{Flow, FlowId};
+use callring_base::ids::CallId;
+use callring_base::map::KeyedState;
+use callring_base::time::Instant;
+use callring_sip::header::HeaderName;
+use callring_sip::locator::Locator;
+use callring_sip::message::Message;
+use callring_sip::method::Method;
 
 use self::closing::{CHECK_INTERVAL, SoleConnection};
 use self::drain::DrainPacer;
@@ -32,14 +40,6 @@ use super::auth::ConnectionLogins;
 use super::common::{earliest, key_of_registration};
 use super::context::ShardContext;
 use crate::io::{FlowEnd, Output};
-use callring_base::flow::{Flow, FlowId};
-use callring_base::ids::CallId;
-use callring_base::map::KeyedState;
-use callring_base::time::Instant;
-use callring_sip::header::HeaderName;
-use callring_sip::locator::Locator;
-use callring_sip::message::Message;
-use callring_sip::method::Method;
 
 /// Requests of calls up to this size are never dropped. A desk phone's INVITE is smaller.
 const SMALL_REQUEST_BYTES: usize = 4 << 10;

@@ -5,12 +5,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::transaction_table::TransactionId;
-use crate::io::Output;
-use crate::shard::context::ShardContext;
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
 use callring_sip::locator::Locator;
+
+use super::transaction_table::TransactionId;
+use crate::io::Output;
+use crate::shard::context::ShardContext;
 
 /// The maximum number of calls per connection whose owners are notified when it closes. The others
 /// find out when they next send.

@@ -16,9 +16,6 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use super::transaction::{DisconnectOutcome, Disposition, StreamTransaction};
-use super::{Redelivery, SendOutcome};
-use crate::shard::context::ShardContext;
 use callring_base::flow::Flow;
 use callring_base::limits::{ORDERED_REQUESTS_MAX, STREAM_TRANSACTIONS_MAX};
 use callring_base::map::{Key, KeyedState, Map};
@@ -26,6 +23,10 @@ use callring_base::time::Instant;
 use callring_sip::message::Message;
 use callring_sip::method::Method;
 use callring_sip::transaction::key::id_of_branch;
+
+use super::transaction::{DisconnectOutcome, Disposition, StreamTransaction};
+use super::{Redelivery, SendOutcome};
+use crate::shard::context::ShardContext;
 
 /// The maximum number of messages redelivered in one batch. The remainder stays due.
 const REDELIVER_MAX: usize = 256;

@@ -9,6 +9,19 @@
 //! other side, so a 481 or a BYE is sent only once that is ruled out.
 
 use bytes::Bytes;
+use callring_app::Signal;
+use callring_app::internal_dialog::is_internal;
+use callring_base::error::SignalError;
+use callring_base::flow::Flow;
+use callring_base::ids::{Ballot, CallId, SHARED};
+use callring_base::reason::Reason;
+use callring_base::task::{TaskOutcome, TaskRun};
+use callring_base::time::{Duration, Instant};
+use callring_cluster::effect::Effect;
+use callring_cluster::wire::{Ending, Record, RelayPayload, ReservationResult, Submit};
+use callring_sip::locator::owner_hint;
+use callring_sip::message::Message;
+use callring_sip::method::Method;
 
 use super::Shard;
 use crate::io::{ControlResponse, Output, Step};
@@ -27,19 +40,6 @@ use crate::shard::shared_record::{self, SharedMessage};
 use crate::shard::subscriptions::is_subscription;
 use crate::shard::trace::released_step;
 use crate::shard::{incoming_call, registrar};
-use callring_app::Signal;
-use callring_app::internal_dialog::is_internal;
-use callring_base::error::SignalError;
-use callring_base::flow::Flow;
-use callring_base::ids::{Ballot, CallId, SHARED};
-use callring_base::reason::Reason;
-use callring_base::task::{TaskOutcome, TaskRun};
-use callring_base::time::{Duration, Instant};
-use callring_cluster::effect::Effect;
-use callring_cluster::wire::{Ending, Record, RelayPayload, ReservationResult, Submit};
-use callring_sip::locator::owner_hint;
-use callring_sip::message::Message;
-use callring_sip::method::Method;
 
 /// Returns whether a message is the initial request of a call. The INVITE of an internal dialog,
 /// which joins two calls of the cluster, is not: it belongs to an existing call.

@@ -4,13 +4,6 @@
 //! outside SIP) and originate requests wait for the call's owner or for replication. Every response
 //! carries the `id` of its request.
 
-use super::Shard;
-use crate::io::{ControlRequest, ControlResponse, Coverage};
-use crate::shard::common::{GatedOutput, Trigger, key_of_user, position_key};
-use crate::shard::context::NO_REPLY;
-use crate::shard::inspect::{self, Inspector, ScanResult};
-use crate::shard::originate;
-use crate::shard::pending_requests::PendingOp;
 use bytes::Bytes;
 use callring_app::Signal;
 use callring_base::error::{SignalError, SignalRejection};
@@ -18,6 +11,14 @@ use callring_base::ids::{CallId, NodeId};
 use callring_base::time::Instant;
 use callring_cluster::wire::RelayPayload;
 use callring_sip::method::Method;
+
+use super::Shard;
+use crate::io::{ControlRequest, ControlResponse, Coverage};
+use crate::shard::common::{GatedOutput, Trigger, key_of_user, position_key};
+use crate::shard::context::NO_REPLY;
+use crate::shard::inspect::{self, Inspector, ScanResult};
+use crate::shard::originate;
+use crate::shard::pending_requests::PendingOp;
 
 /// Returns whether a signal body is reserved for the cluster's own use, and must not be accepted
 /// from outside. Some prefixes are allowed if `id` is `NO_REPLY`, because other shards of this node

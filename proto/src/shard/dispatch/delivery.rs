@@ -6,10 +6,6 @@
 //! which the reconciled call will need. That other owner is called the *rival*. When the two meet,
 //! the one with the lower ballot yields, and may send the other its state in a *report*.
 
-use super::Shard;
-use crate::shard::call_runner::note_overload;
-use crate::shard::common::Trigger;
-use crate::shard::orphan_dialogs::OrphanDialogs;
 use callring_app::internal_dialog::is_internal;
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
@@ -19,6 +15,11 @@ use callring_sip::effect::EndCause;
 use callring_sip::leg::{Leg, server_key};
 use callring_sip::message::Message;
 use callring_sip::method::Method;
+
+use super::Shard;
+use crate::shard::call_runner::note_overload;
+use crate::shard::common::Trigger;
+use crate::shard::orphan_dialogs::OrphanDialogs;
 
 /// The result of offering a message to a call.
 #[derive(Clone, Copy, PartialEq, Eq)]

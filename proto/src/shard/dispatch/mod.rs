@@ -15,9 +15,22 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use callring_app::internal_dialog::is_internal;
+use callring_app::{Apps, PeerRules, Source, shared_record};
+use callring_base::flow::Flow;
+use callring_base::ids::{CallId, MemberId};
+use callring_base::map::KeyedState;
+use callring_base::rng;
+use callring_base::task::TaskRun;
+use callring_base::time::{Duration, Instant};
+use callring_cluster::Sabotage;
+use callring_cluster::recovery::{AssessedRecord, RecoveryCounts};
+use callring_cluster::wire::Record;
+use callring_sip::digest::Login;
+use callring_sip::locator::Sealer;
+use callring_sip::message::Message;
 
 use self::record_kinds::AllKinds;
-
 use super::auth::PinProbes;
 use super::calls::task_right::TaskRight;
 use super::calls::{CallTable, CallsHandler, NodeCounts, TargetRefreshes};
@@ -42,20 +55,6 @@ use super::startup_hold::StartupHold;
 use super::subscriptions::Subscriptions;
 use super::transport::{DnsRequester, DnsResult, UNSPECIFIED};
 use crate::io::{FlowEnd, Input, NewCallCounts, Output};
-use callring_app::internal_dialog::is_internal;
-use callring_app::{Apps, PeerRules, Source, shared_record};
-use callring_base::flow::Flow;
-use callring_base::ids::{CallId, MemberId};
-use callring_base::map::KeyedState;
-use callring_base::rng;
-use callring_base::task::TaskRun;
-use callring_base::time::{Duration, Instant};
-use callring_cluster::Sabotage;
-use callring_cluster::recovery::{AssessedRecord, RecoveryCounts};
-use callring_cluster::wire::Record;
-use callring_sip::digest::Login;
-use callring_sip::locator::Sealer;
-use callring_sip::message::Message;
 
 /// The maximum number of call deadlines processed in one batch. Many calls can expire at once.
 const DUE_MAX: usize = 200;

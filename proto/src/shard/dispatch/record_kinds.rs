@@ -4,13 +4,13 @@
 //! Two members may change a named record during a partition, so its states are merged.
 
 use bytes::Bytes;
+use callring_base::ids::{SHARED, SUBSCRIPTION, TASK};
+use callring_cluster::named_record::{AgedState, NamedRecordMerge};
 
 use crate::shard::periodic::ProgressMerge;
 use crate::shard::registrar::BindingsMerge;
 use crate::shard::shared_record::SharedValueMerge;
 use crate::shard::subscriptions::SubscriptionMerge;
-use callring_base::ids::{SHARED, SUBSCRIPTION, TASK};
-use callring_cluster::named_record::{AgedState, NamedRecordMerge};
 
 /// The merge rules of all kinds of named record.
 #[derive(Debug)]

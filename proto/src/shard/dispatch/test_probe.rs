@@ -1,11 +1,12 @@
 //! Read-only access to a shard's local records and table sizes, for the simulator's invariant
 //! checks.
 
-use super::Shard;
-use crate::shard::stored;
 use callring_base::ids::CallId;
 use callring_cluster::{RecordStatus, TableSizes};
 use callring_sip::dialog::{Dialog, DialogState};
+
+use super::Shard;
+use crate::shard::stored;
 
 /// A local record with its state decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,13 +4,14 @@
 //! It still notes *contact*, which is any sign that endpoints can reach it. Contact distinguishes
 //! the last survivor of a cluster from a node that has been unplugged.
 
-use super::IngressHandler;
-use crate::shard::common::is_position_key;
 use callring_app::internal_dialog::is_internal;
 use callring_base::flow::Flow;
 use callring_base::time::Instant;
 use callring_sip::message::Message;
 use callring_sip::method::Method;
+
+use super::IngressHandler;
+use crate::shard::common::is_position_key;
 
 impl IngressHandler<'_> {
     /// Drops or rejects a message while this member has stepped aside. Returns whether it did.

@@ -13,6 +13,19 @@ mod cut_off;
 mod out_of_dialog;
 
 use bytes::Bytes;
+use callring_app::internal_dialog::{self, is_internal};
+use callring_base::flow::Flow;
+use callring_base::ids::CallId;
+use callring_base::reason::Reason;
+use callring_base::time::Instant;
+use callring_cluster::wire;
+use callring_sip::dialog::{has_sdp, sdp_of};
+use callring_sip::locator::{Locator, is_stateless_tag, owner_hint};
+use callring_sip::message::Message;
+use callring_sip::method::Method;
+use callring_sip::parse::Malformed;
+use callring_sip::repair::repair;
+use callring_sip::{ResponseBuilder, stun};
 
 use super::auth::ConnectionLogins;
 use super::calls::CallTable;
@@ -27,19 +40,6 @@ use super::registrar::RegisterQueue;
 use super::startup_hold::StartupHold;
 use super::transport::{InboundRequest, NO_FIELDS};
 use crate::io::Output;
-use callring_app::internal_dialog::{self, is_internal};
-use callring_base::flow::Flow;
-use callring_base::ids::CallId;
-use callring_base::reason::Reason;
-use callring_base::time::Instant;
-use callring_cluster::wire;
-use callring_sip::dialog::{has_sdp, sdp_of};
-use callring_sip::locator::{Locator, is_stateless_tag, owner_hint};
-use callring_sip::message::Message;
-use callring_sip::method::Method;
-use callring_sip::parse::Malformed;
-use callring_sip::repair::repair;
-use callring_sip::{ResponseBuilder, stun};
 
 /// Replaces a malformed message and its parse error with the repaired message, if there is one
 /// (SIP.md S10).

@@ -12,11 +12,6 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
-
-use super::{IngressHandler, IngressRoute};
-use crate::shard::forwarded_response;
-use crate::shard::incoming_call::{InitialInvite, select_app};
-use crate::shard::transport::InboundRequest;
 use callring_app::{PlacementHint, Source};
 use callring_base::flow::Flow;
 use callring_base::ids::{CallId, MemberId};
@@ -28,6 +23,11 @@ use callring_sip::message::Message;
 use callring_sip::method::Method;
 use callring_sip::screening::{ScreenResult, screen, unsupported};
 use callring_sip::transaction::key::TransactionKey;
+
+use super::{IngressHandler, IngressRoute};
+use crate::shard::forwarded_response;
+use crate::shard::incoming_call::{InitialInvite, select_app};
+use crate::shard::transport::InboundRequest;
 
 /// The maximum number of times that a request is submitted onwards. Views can differ briefly.
 const HOPS_MAX: u8 = 2;

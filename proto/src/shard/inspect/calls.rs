@@ -7,11 +7,6 @@
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use crate::io::{CallDetail, CallState, CallSummary};
-use crate::shard::call_state::{CallSnapshot, from_and_to, uri_of};
-use crate::shard::calls::CallTable;
-use crate::shard::context::ShardContext;
-use crate::shard::stored;
 use callring_app::AnyApp;
 use callring_app::internal_dialog::is_internal;
 use callring_base::ids::{CallId, MemberId, NodeId};
@@ -21,6 +16,12 @@ use callring_base::time::{Instant, millis};
 use callring_cluster::wire::Record;
 use callring_sip::dialog::{Dialog, DialogRole, DialogState};
 use callring_sip::effect::LegId;
+
+use crate::io::{CallDetail, CallState, CallSummary};
+use crate::shard::call_state::{CallSnapshot, from_and_to, uri_of};
+use crate::shard::calls::CallTable;
+use crate::shard::context::ShardContext;
+use crate::shard::stored;
 
 /// Read-only access to a shard's calls.
 #[derive(Clone, Copy)]

@@ -5,6 +5,11 @@
 
 use std::collections::VecDeque;
 
+use callring_base::ids::CallId;
+use callring_base::map::RING_SEGMENTS;
+use callring_base::time::Instant;
+use callring_cluster::Gauges;
+
 use super::calls::Inspector;
 use crate::io::{
     CallFilter, CallSummary, ControlResponse, SEARCH_TIMEOUT, UserFilter, UserSummary,
@@ -12,10 +17,6 @@ use crate::io::{
 use crate::shard::common::is_user;
 use crate::shard::registrar;
 use crate::shard::subscriptions::{self, is_subscription};
-use callring_base::ids::CallId;
-use callring_base::map::RING_SEGMENTS;
-use callring_base::time::Instant;
-use callring_cluster::Gauges;
 
 /// The calls counted per batch, rounded up to the end of a ring segment.
 const COUNT_BATCH: usize = 4_096;

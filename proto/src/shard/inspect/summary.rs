@@ -1,15 +1,16 @@
 //! Builds a shard's statistics.
 
+use callring_app::PeerTarget;
+use callring_base::flow::Transport;
+use callring_base::time::{Instant, millis};
+use callring_sip::resolve::Target;
+
 use super::scan::Totals;
 use crate::io::{OutcomeSummary, PeerSummary, Summary};
 use crate::shard::cdr_queue::CdrQueue;
 use crate::shard::common::histogram;
 use crate::shard::context::ShardContext;
 use crate::shard::duties::Duties;
-use callring_app::PeerTarget;
-use callring_base::flow::Transport;
-use callring_base::time::{Instant, millis};
-use callring_sip::resolve::Target;
 
 /// Returns a shard's statistics, given the `connections` that a drain still waits for.
 pub(crate) fn summary(

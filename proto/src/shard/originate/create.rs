@@ -8,11 +8,6 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use crate::shard::call_runner::{FlowSelection, apply_peer_rules};
-use crate::shard::call_state::{ActiveCall, IndexEntry};
-use crate::shard::calls::CallTable;
-use crate::shard::context::ShardContext;
-use crate::shard::transport::{DnsRequester, UNSPECIFIED};
 use callring_app::Dial;
 use callring_base::error::OriginateError;
 use callring_base::ids::CallId;
@@ -22,6 +17,12 @@ use callring_cluster::policy::AlonePolicy;
 use callring_sip::call::SipCall;
 use callring_sip::dialog::{next_hop_uri, udp_destination};
 use callring_sip::resolve::ResolveError;
+
+use crate::shard::call_runner::{FlowSelection, apply_peer_rules};
+use crate::shard::call_state::{ActiveCall, IndexEntry};
+use crate::shard::calls::CallTable;
+use crate::shard::context::ShardContext;
+use crate::shard::transport::{DnsRequester, UNSPECIFIED};
 
 /// Creates an outgoing call, unless a limit or the application rejects it.
 pub(crate) fn create(

@@ -10,6 +10,13 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use callring_base::error::OriginateError;
+use callring_base::ids::{CallId, KINDS};
+use callring_base::limits::{HELD_OUTPUTS_PER_CALL_MAX, ORIGINATE_BYTES_MAX};
+use callring_base::time::Instant;
+use callring_cluster::wire::RelayPayload;
+use callring_sip::call::SipCall;
+use callring_sip::locator::Sealer;
 use serde::{Deserialize, Serialize};
 
 use super::create::{check_capacity, check_replica, on_panic};
@@ -20,13 +27,6 @@ use crate::shard::common::{GatedCluster, GatedOutput, Requester, Trigger};
 use crate::shard::context::ShardContext;
 use crate::shard::stored;
 use crate::shard::transport::UNSPECIFIED;
-use callring_base::error::OriginateError;
-use callring_base::ids::{CallId, KINDS};
-use callring_base::limits::{HELD_OUTPUTS_PER_CALL_MAX, ORIGINATE_BYTES_MAX};
-use callring_base::time::Instant;
-use callring_cluster::wire::RelayPayload;
-use callring_sip::call::SipCall;
-use callring_sip::locator::Sealer;
 
 /// The response text if the call already existed.
 const ALREADY_EXISTS: &str = "ordered before";

@@ -7,13 +7,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use callring_base::ids::{Ballot, CallId, Version};
+use callring_base::time::{Duration, Instant, millis};
+use callring_cluster::wire::{Record, RelayPayload};
 use serde::{Deserialize, Serialize};
 
 use crate::shard::common::codec;
 use crate::shard::context::ShardContext;
-use callring_base::ids::{Ballot, CallId, Version};
-use callring_base::time::{Duration, Instant, millis};
-use callring_cluster::wire::{Record, RelayPayload};
 
 /// The prefix of the signal. It extends that of `SupersededLegs`, so it must be tested first.
 const PREFIX: &[u8] = b"\0outbid\0\0\0\0\0\0\0record";

@@ -16,13 +16,14 @@
 
 use std::cmp::{Ordering, Reverse};
 
-use crate::shard::call_state::{ActiveCall, MainLegEnd, dialog_hash, remote_party};
 use callring_base::ids::Version;
 use callring_base::reason::{EndedBy, Outcome, Reason};
 use callring_cluster::wire::Ending;
 use callring_sip::dialog::{Dialog, DialogState, Session, origin};
 use callring_sip::effect::{EndCause, LegId};
 use callring_sip::leg::Leg;
+
+use crate::shard::call_state::{ActiveCall, MainLegEnd, dialog_hash, remote_party};
 
 /// One of two states of a call.
 pub(super) struct Branch {

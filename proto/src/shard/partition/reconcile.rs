@@ -8,6 +8,11 @@
 //! Each record is decoded as a [`Branch`]: `ours` is the owner's and `theirs` is the sender's. One
 //! is `kept`, and takes what it needs from the `lost` one, such as accounting and CDR delivery.
 
+use callring_base::ids::{CallId, Version};
+use callring_base::time::{Duration, Instant, millis};
+use callring_cluster::Reconciled;
+use callring_cluster::wire::Record;
+
 use super::discarded::DiscardedRecord;
 use super::fork::Branch;
 use super::repair::DialogRepair;
@@ -15,10 +20,6 @@ use crate::shard::calls::CallsHandler;
 use crate::shard::cdr_queue::{CdrQueue, sink_bits};
 use crate::shard::context::NO_REPLY;
 use crate::shard::stored;
-use callring_base::ids::{CallId, Version};
-use callring_base::time::{Duration, Instant, millis};
-use callring_cluster::Reconciled;
-use callring_cluster::wire::Record;
 
 /// What the member that sent a discarded record is to do with it.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -9,13 +9,6 @@
 //! may have different SDP, each gets a new offer. [`super::fork`] compares the two states.
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-
-use super::fork::{Branch, is_confirmed_and_live};
-use crate::shard::call_state::dialog_hash;
-use crate::shard::calls::CallsHandler;
-use crate::shard::common::codec;
-use crate::shard::orphan_dialogs::OrphanDialogs;
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
 use callring_base::time::Instant;
@@ -24,6 +17,13 @@ use callring_sip::dialog::{Dialog, DialogRole, DialogState};
 use callring_sip::effect::EndCause;
 use callring_sip::leg::{Leg, server_key};
 use callring_sip::message::Message;
+use serde::{Deserialize, Serialize};
+
+use super::fork::{Branch, is_confirmed_and_live};
+use crate::shard::call_state::dialog_hash;
+use crate::shard::calls::CallsHandler;
+use crate::shard::common::codec;
+use crate::shard::orphan_dialogs::OrphanDialogs;
 
 /// The prefix of the signal. It extends that of `SupersededLegs`, so it must be tested first.
 const PREFIX: &[u8] = b"\0outbid\0\0\0\0\0\0\0repair";

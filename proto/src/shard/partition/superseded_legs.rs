@@ -7,13 +7,6 @@
 //! those that it does not have and those that were hung up. The application's state is not merged.
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-
-use crate::shard::call_state::dialog_hash;
-use crate::shard::calls::CallsHandler;
-use crate::shard::context::{NO_REPLY, ShardContext};
-use crate::shard::orphan_dialogs::OrphanDialogs;
-use crate::shard::stored;
 use callring_base::flow::Flow;
 use callring_base::ids::{Ballot, CallId};
 use callring_base::limits::LEGS_PER_CALL_MAX;
@@ -22,6 +15,13 @@ use callring_cluster::wire::{self, Record};
 use callring_sip::dialog::{Dialog, Session};
 use callring_sip::leg::Leg;
 use callring_sip::message::Message;
+use serde::{Deserialize, Serialize};
+
+use crate::shard::call_state::dialog_hash;
+use crate::shard::calls::CallsHandler;
+use crate::shard::context::{NO_REPLY, ShardContext};
+use crate::shard::orphan_dialogs::OrphanDialogs;
+use crate::shard::stored;
 
 /// The legs of a superseded record, as their UAs see them.
 #[derive(Debug, Serialize, Deserialize)]

@@ -15,12 +15,6 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-
-use super::port_check::check_port;
-use super::request::{PeerRequest, RESPONSE_TIMEOUT, peer_flow};
-use crate::io::{DutyKind, DutyState, DutySummary};
-use crate::shard::common::{Deadlines, position_key};
-use crate::shard::context::ShardContext;
 use callring_app::{PeerRules, PeerTarget};
 use callring_base::flow::{Flow, Transport};
 use callring_base::ids::MemberId;
@@ -30,6 +24,12 @@ use callring_sip::dialog::contact_value;
 use callring_sip::message::Message;
 use callring_sip::method::Method;
 use callring_sip::write::RequestBuilder;
+
+use super::port_check::check_port;
+use super::request::{PeerRequest, RESPONSE_TIMEOUT, peer_flow};
+use crate::io::{DutyKind, DutyState, DutySummary};
+use crate::shard::common::{Deadlines, position_key};
+use crate::shard::context::ShardContext;
 
 /// Consecutive unanswered pings after which an address is down. They are sent back to back.
 const MISSED_MAX: u8 = 3;

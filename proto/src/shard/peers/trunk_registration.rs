@@ -4,10 +4,6 @@
 //! ring, and the first member at that position is responsible. If its member fails or drains, the
 //! next one registers and removes the old Contacts, which it learns from the registrar's responses.
 
-use super::request::{PeerRequest, RESPONSE_TIMEOUT, peer_flow};
-use crate::io::{ControlRequest, DutyKind, DutyState, DutySummary};
-use crate::shard::common::{is_position_key, position_key};
-use crate::shard::context::ShardContext;
 use callring_app::Source;
 use callring_base::error::SignalError;
 use callring_base::flow::Flow;
@@ -19,6 +15,11 @@ use callring_cluster::view::MemberState;
 use callring_sip::locator::Sealer;
 use callring_sip::message::Message;
 use callring_sip::register_client::{RegisterAction, RegisterClient, RegistrationState};
+
+use super::request::{PeerRequest, RESPONSE_TIMEOUT, peer_flow};
+use crate::io::{ControlRequest, DutyKind, DutyState, DutySummary};
+use crate::shard::common::{is_position_key, position_key};
+use crate::shard::context::ShardContext;
 
 /// How long our Contact stays registered beside the next member's.
 const HANDOVER_OVERLAP: Duration = Duration::from_secs(3);

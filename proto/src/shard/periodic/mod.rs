@@ -7,16 +7,17 @@
 
 mod progress;
 
-use self::progress::Progress;
-pub(crate) use self::progress::ProgressMerge;
-use super::common::{GatedOutput, RunId, Trigger};
-use super::context::ShardContext;
-use crate::io::{DutyKind, DutyState, DutySummary, Output};
 use callring_base::ids::{CallId, TASK};
 use callring_base::task::{Periodic, PeriodicRun, TaskError, TaskRun};
 use callring_base::time::{Duration, Instant, millis};
 use callring_cluster::named_record::AgedState;
 use callring_cluster::wire::Ending;
+
+use self::progress::Progress;
+pub(crate) use self::progress::ProgressMerge;
+use super::common::{GatedOutput, RunId, Trigger};
+use super::context::ShardContext;
+use crate::io::{DutyKind, DutyState, DutySummary, Output};
 
 /// The interval for checking that a task has an owner, or that the majority is back.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

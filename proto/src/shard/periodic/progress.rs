@@ -1,12 +1,12 @@
 //! The replicated progress of a periodic task, and its merge rule.
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-
-use crate::shard::common::codec;
 use callring_base::task::Periodic;
 use callring_base::time::millis;
 use callring_cluster::named_record::{AgedState, NamedRecordMerge};
+use serde::{Deserialize, Serialize};
+
+use crate::shard::common::codec;
 
 /// The latest run of a task. Later layouts may only append fields.
 ///

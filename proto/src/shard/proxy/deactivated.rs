@@ -7,10 +7,11 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::shard::context::ShardContext;
-use crate::shard::subscriptions::{FINAL_CSEQ, key_of};
 use callring_sip::message::Message;
 use callring_sip::method::Method;
+
+use crate::shard::context::ShardContext;
+use crate::shard::subscriptions::{FINAL_CSEQ, key_of};
 
 /// The maximum number of dialogs that one shard remembers. The oldest is evicted.
 const DIALOGS_MAX: usize = 50_000;

@@ -18,18 +18,6 @@ mod subscription;
 mod transactions;
 mod turns;
 
-use self::deactivated::Deactivated;
-use self::register::Servers;
-pub(super) use self::response::{Arrival, as_accepted_notify};
-use self::transactions::{Exchange, Purpose, Transaction, Transactions};
-use self::turns::Turns;
-use crate::shard::auth::LookupStatus;
-use crate::shard::context::ShardContext;
-use crate::shard::registrar::send_message;
-use crate::shard::subscriptions::Alternatives;
-use crate::shard::transport::{
-    DialogRoute, DnsRequester, DnsResult, UnresolvedRequest, usable_first,
-};
 use callring_app::{Callee, ProxyRoute, Source};
 use callring_base::flow::{Flow, Transport};
 use callring_base::peer::is_sips;
@@ -45,6 +33,19 @@ use callring_sip::resolve::Target;
 use callring_sip::screening::{is_keep_alive, unsupported};
 use callring_sip::stateless_proxy::{Forwarding, forward_request, upstream_via};
 use callring_sip::uri::Uri;
+
+use self::deactivated::Deactivated;
+use self::register::Servers;
+pub(super) use self::response::{Arrival, as_accepted_notify};
+use self::transactions::{Exchange, Purpose, Transaction, Transactions};
+use self::turns::Turns;
+use crate::shard::auth::LookupStatus;
+use crate::shard::context::ShardContext;
+use crate::shard::registrar::send_message;
+use crate::shard::subscriptions::Alternatives;
+use crate::shard::transport::{
+    DialogRoute, DnsRequester, DnsResult, UnresolvedRequest, usable_first,
+};
 
 const MAGIC_COOKIE: &str = "z9hG4bK";
 /// The Via parameter that names the member with the transaction, by a short hash of its ID. It is

@@ -9,11 +9,6 @@
 //! endpoint might stop registering. [`super::turns`] decides which server gets each REGISTER.
 
 use bytes::Bytes;
-
-use super::turns::{Destination, Refresh};
-use super::{BAD_REQUEST, NO_ROUTE, Proxy, Rejection, Routing};
-use crate::shard::context::ShardContext;
-use crate::shard::registrar::{AcceptedRegister, ServerOutcome, ServerVerdict, store_accepted};
 use callring_app::ProxyRoute;
 use callring_base::flow::Flow;
 use callring_base::time::Instant;
@@ -21,6 +16,11 @@ use callring_sip::digest::relay::server_id;
 use callring_sip::header::{HeaderName, NameAddr};
 use callring_sip::message::Message;
 use callring_sip::registrar::{PushParams, aor_of, proxied};
+
+use super::turns::{Destination, Refresh};
+use super::{BAD_REQUEST, NO_ROUTE, Proxy, Rejection, Routing};
+use crate::shard::context::ShardContext;
+use crate::shard::registrar::{AcceptedRegister, ServerOutcome, ServerVerdict, store_accepted};
 
 /// The expiry of a Contact that names none (RFC 3261 10.2.1.1).
 const DEFAULT_EXPIRY_S: u32 = 3_600;

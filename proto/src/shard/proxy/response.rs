@@ -7,10 +7,6 @@
 
 use std::borrow::Cow;
 
-use super::transactions::{Exchange, Purpose, Transaction};
-use super::{MEMBER_PARAM, Proxy, subscription};
-use crate::shard::forwarded_response;
-use crate::shard::registrar::status_label;
 use callring_base::flow::Flow;
 use callring_base::reason::Reason;
 use callring_base::time::Instant;
@@ -20,6 +16,11 @@ use callring_sip::locator::owner_hint;
 use callring_sip::message::{Field, Message};
 use callring_sip::method::Method;
 use callring_sip::stateless_proxy::{forward_response, forward_response_with, upstream_via};
+
+use super::transactions::{Exchange, Purpose, Transaction};
+use super::{MEMBER_PARAM, Proxy, subscription};
+use crate::shard::forwarded_response;
+use crate::shard::registrar::status_label;
 
 /// How a response has reached this member.
 #[derive(Clone, Copy, PartialEq, Eq)]

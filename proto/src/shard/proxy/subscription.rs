@@ -4,12 +4,6 @@
 //! [`DialogRoute`]), so any member can forward a SUBSCRIBE or NOTIFY without a lookup. The record
 //! is needed only to end the subscription when it must move to another server.
 
-use super::transactions::{Exchange, Purpose};
-use super::{NextHop, Proxy, Rejection};
-use crate::shard::context::ShardContext;
-use crate::shard::registrar::send_message;
-use crate::shard::subscriptions::{self, Alternatives, SubscriptionDialog};
-use crate::shard::transport::DialogRoute;
 use callring_app::Callee;
 use callring_base::flow::Flow;
 use callring_base::time::Instant;
@@ -20,6 +14,13 @@ use callring_sip::method::Method;
 use callring_sip::registrar::{aor_among, aor_of, proxied};
 use callring_sip::resolve::Target;
 use callring_sip::stateless_proxy::is_trust_domain_header;
+
+use super::transactions::{Exchange, Purpose};
+use super::{NextHop, Proxy, Rejection};
+use crate::shard::context::ShardContext;
+use crate::shard::registrar::send_message;
+use crate::shard::subscriptions::{self, Alternatives, SubscriptionDialog};
+use crate::shard::transport::DialogRoute;
 
 /// Returns the header fields that `forward_request` does not write itself.
 fn end_to_end_fields(request: &Message) -> Vec<(String, String)> {

@@ -6,13 +6,14 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
-use super::register::{Attempt, Servers};
-use crate::shard::subscriptions::Alternatives;
-use crate::shard::transport::DialogRoute;
 use callring_base::flow::Flow;
 use callring_base::limits::T1_X64;
 use callring_base::time::Instant;
 use callring_sip::message::Message;
+
+use super::register::{Attempt, Servers};
+use crate::shard::subscriptions::Alternatives;
+use crate::shard::transport::DialogRoute;
 
 /// The limits of the table. The oldest entry is evicted, and its sender retransmits if it is still
 /// waiting.

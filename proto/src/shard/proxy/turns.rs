@@ -13,12 +13,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::shard::common::Deadlines;
-use crate::shard::registrar::{ServerVerdict, is_transient};
 use callring_app::PeerTable;
 use callring_base::limits::{CONTACTS_MAX, T1_X64};
 use callring_base::time::{Duration, Instant};
 use callring_sip::digest::relay::server_id;
+
+use crate::shard::common::Deadlines;
+use crate::shard::registrar::{ServerVerdict, is_transient};
 
 /// The longest grant before and after a spare's turn.
 const SHORT_GRANT_S: u32 = 10;

@@ -1,15 +1,16 @@
 //! Authenticates and authorises a REGISTER before it causes any cluster traffic (NAMES.md N11),
 //! then routes it to the owner of the user's bindings.
 
+use callring_base::ids::CallId;
+use callring_base::time::Instant;
+use callring_cluster::wire;
+use callring_sip::registrar::screen;
+
 use super::requests::{request_unverified_refresh, with_binding_limit};
 use crate::shard::auth::LookupStatus;
 use crate::shard::common::key_of_user;
 use crate::shard::context::ShardContext;
 use crate::shard::transport::InboundRequest;
-use callring_base::ids::CallId;
-use callring_base::time::Instant;
-use callring_cluster::wire;
-use callring_sip::registrar::screen;
 
 /// Handles a REGISTER. Returns false if the registrar is disabled.
 pub(super) fn register(cx: &mut ShardContext, inbound: &InboundRequest, now: Instant) -> bool {

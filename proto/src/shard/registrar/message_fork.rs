@@ -12,7 +12,23 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use callring_base::flow::{Flow, Transport};
+use callring_base::ids::CallId;
+use callring_base::limits::{T1, T2};
+use callring_base::peer::is_sips;
+use callring_base::quota::Net;
+use callring_base::reason::Reason;
+use callring_base::rng;
 use callring_base::sort::DynSort as _;
+use callring_base::time::{Duration, Instant};
+use callring_sip::dialog::next_hop_of;
+use callring_sip::header::{HeaderName, Via};
+use callring_sip::leg::reply_flow;
+use callring_sip::locator::Locator;
+use callring_sip::message::Message;
+use callring_sip::method::Method;
+use callring_sip::registrar::{Binding, Bindings, Callee, proxied};
+use callring_sip::stateless_proxy::{Forwarding, forward_request, forward_response, upstream_via};
 use serde::{Deserialize, Serialize};
 
 use super::pushes::{self, PushReason, push_task};
@@ -24,22 +40,6 @@ use super::server_request::ServerRequest;
 use crate::shard::common::{Deadlines, GatedOutput, earliest};
 use crate::shard::context::ShardContext;
 use crate::shard::transport::DialogRoute;
-use callring_base::flow::{Flow, Transport};
-use callring_base::ids::CallId;
-use callring_base::limits::{T1, T2};
-use callring_base::peer::is_sips;
-use callring_base::quota::Net;
-use callring_base::reason::Reason;
-use callring_base::rng;
-use callring_base::time::{Duration, Instant};
-use callring_sip::dialog::next_hop_of;
-use callring_sip::header::{HeaderName, Via};
-use callring_sip::leg::reply_flow;
-use callring_sip::locator::Locator;
-use callring_sip::message::Message;
-use callring_sip::method::Method;
-use callring_sip::registrar::{Binding, Bindings, Callee, proxied};
-use callring_sip::stateless_proxy::{Forwarding, forward_request, forward_response, upstream_via};
 
 /// How long to wait for the UAs. It is less than the sender's timeout of 64*T1.
 const TIMEOUT: Duration = Duration::from_secs(24);

@@ -25,6 +25,20 @@ mod stale_bindings;
 mod waiting_calls;
 mod webhook;
 
+use callring_app::Phones;
+use callring_base::error::SignalError;
+use callring_base::flow::Flow;
+use callring_base::ids::CallId;
+use callring_base::limits::{CONTACTS_MAX, HELD_OUTPUTS_PER_CALL_MAX};
+use callring_base::reason::Reason;
+use callring_base::task::TaskOutcome;
+use callring_base::time::Instant;
+use callring_cluster::wire::RelayPayload;
+use callring_sip::message::Message;
+use callring_sip::registrar::{
+    BindingChange, Bindings, PushParams, RegisterPolicy, aor_in, flow_to_bind, proxied,
+};
+
 pub(crate) use self::ingress::status_label;
 use self::message_fork::MessageForks;
 use self::pushes::Reminders;
@@ -46,19 +60,6 @@ use self::webhook::Webhook;
 use super::common::{GatedOutput, RECORD_HEADER, Trigger, earliest};
 use super::context::ShardContext;
 use super::transport::build_stateless;
-use callring_app::Phones;
-use callring_base::error::SignalError;
-use callring_base::flow::Flow;
-use callring_base::ids::CallId;
-use callring_base::limits::{CONTACTS_MAX, HELD_OUTPUTS_PER_CALL_MAX};
-use callring_base::reason::Reason;
-use callring_base::task::TaskOutcome;
-use callring_base::time::Instant;
-use callring_cluster::wire::RelayPayload;
-use callring_sip::message::Message;
-use callring_sip::registrar::{
-    BindingChange, Bindings, PushParams, RegisterPolicy, aor_in, flow_to_bind, proxied,
-};
 
 /// The longest expiry of a binding for which [`needs_server_connection`] holds.
 const SERVER_CONNECTION_EXPIRY_S: u32 = 60;

@@ -8,16 +8,16 @@
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
-
-use super::record::{DUE_MAX, load_bindings, try_run_task, user_of};
-use crate::shard::common::{Deadlines, earliest};
-use crate::shard::context::ShardContext;
 use callring_base::ids::CallId;
 use callring_base::task::{Task, TaskOutcome};
 use callring_base::time::{Duration, Instant};
 use callring_sip::header::NameAddr;
 use callring_sip::registrar::{Binding, Bindings, PushParams};
+use serde::Serialize;
+
+use super::record::{DUE_MAX, load_bindings, try_run_task, user_of};
+use crate::shard::common::{Deadlines, earliest};
+use crate::shard::context::ShardContext;
 
 /// The task number of every push. Nothing waits for the outcome.
 pub(super) const TASK_NUMBER: u32 = 0;

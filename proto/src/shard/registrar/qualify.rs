@@ -8,14 +8,15 @@
 
 use std::collections::BTreeSet;
 
-use super::pushes::can_wake;
-use super::record::{DUE_MAX, load_bindings, store_bindings, user_of};
-use crate::shard::common::Deadlines;
-use crate::shard::context::ShardContext;
 use callring_base::flow::FlowId;
 use callring_base::ids::CallId;
 use callring_base::time::{Duration, Instant};
 use callring_sip::registrar::{Binding, Bindings, Callee, proxied};
+
+use super::pushes::can_wake;
+use super::record::{DUE_MAX, load_bindings, store_bindings, user_of};
+use crate::shard::common::Deadlines;
+use crate::shard::context::ShardContext;
 
 /// How long an endpoint counts as reconnecting after the loss of its connection is noticed.
 const RECONNECT_TIME: Duration = Duration::from_secs(32);

@@ -10,15 +10,15 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-
-use super::ingress::register;
-use crate::shard::context::ShardContext;
-use crate::shard::transport::InboundRequest;
 use callring_base::flow::Flow;
 use callring_base::limits::T1_X64;
 use callring_base::map::{KeyedState, Map, hash_untrusted};
 use callring_base::time::{Duration, Instant};
 use callring_sip::message::Message;
+
+use super::ingress::register;
+use crate::shard::context::ShardContext;
+use crate::shard::transport::InboundRequest;
 
 /// The maximum number of REGISTERs with the same arrival time that bypass the queue.
 const UNQUEUED_MAX: usize = 32;

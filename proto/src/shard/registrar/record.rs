@@ -9,10 +9,6 @@
 //! `CallId`. It is derived from the user's name, and is not a SIP Call-ID.
 
 use bytes::Bytes;
-
-use crate::io::{BindingSummary, UserSummary};
-use crate::shard::common::{GatedOutput, Trigger};
-use crate::shard::context::ShardContext;
 use callring_base::ids::CallId;
 use callring_base::limits::HELD_OUTPUTS_PER_CALL_MAX;
 use callring_base::task::{Task, TaskRun};
@@ -20,6 +16,10 @@ use callring_base::time::{Instant, millis};
 use callring_cluster::named_record::{AgedState, NamedRecordMerge};
 use callring_cluster::wire::Ending;
 use callring_sip::registrar::{Binding, Bindings};
+
+use crate::io::{BindingSummary, UserSummary};
+use crate::shard::common::{GatedOutput, Trigger};
+use crate::shard::context::ShardContext;
 
 /// The maximum number of expired timers that one part of the registrar processes at a time. The
 /// others stay due, and are processed at the next timeout.

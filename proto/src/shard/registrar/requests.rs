@@ -5,13 +5,6 @@
 //! there is none. [`respond_not_registered`] handles the others in that case.
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-
-use super::message_fork::ForwardedMessage;
-use super::server_outcome::ServerOutcome;
-use crate::io::ControlRequest;
-use crate::shard::common::{codec, key_of_user};
-use crate::shard::context::ShardContext;
 use callring_app::Phones;
 use callring_base::flow::{Flow, FlowId};
 use callring_base::ids::CallId;
@@ -22,6 +15,13 @@ use callring_sip::locator::Sealer;
 use callring_sip::message::Message;
 use callring_sip::registrar::Callee;
 use callring_sip::stateless_proxy::with_field;
+use serde::{Deserialize, Serialize};
+
+use super::message_fork::ForwardedMessage;
+use super::server_outcome::ServerOutcome;
+use crate::io::ControlRequest;
+use crate::shard::common::{codec, key_of_user};
+use crate::shard::context::ShardContext;
 
 /// The header field in which the member that authenticated a REGISTER passes the user's binding
 /// limit to the record's owner.

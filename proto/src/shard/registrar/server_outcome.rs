@@ -5,12 +5,11 @@
 //! have refused it. [`super::spares`] derives from that table whether a server is ready for the
 //! calls.
 
-use serde::{Deserialize, Serialize};
-
 use callring_sip::header::{HeaderName, NameAddr};
 use callring_sip::message::Message;
 use callring_sip::registrar::at_servers::{AtServer, EndpointAtServers};
 use callring_sip::registrar::{BindingChange, Bindings, RegisterResponse, proxied};
+use serde::{Deserialize, Serialize};
 
 /// Returns whether a server may accept a REGISTER soon after it has failed with this status.
 pub(crate) const fn is_transient(status: u16) -> bool {

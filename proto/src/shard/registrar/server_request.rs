@@ -5,11 +5,12 @@
 
 use std::net::SocketAddr;
 
-use crate::shard::context::ShardContext;
 use callring_app::PeerTable;
 use callring_base::flow::Flow;
 use callring_sip::registrar::at_servers::EndpointAtServers;
 use callring_sip::registrar::{Bindings, proxied};
+
+use crate::shard::context::ShardContext;
 
 /// A server's request to a Contact that it has got from us.
 pub(super) struct ServerRequest<'a> {

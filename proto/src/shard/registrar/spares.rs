@@ -9,6 +9,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
+use callring_app::PeerTable;
+use callring_base::ids::CallId;
+use callring_base::time::{Duration, Instant};
+use callring_sip::message::Message;
+use callring_sip::registrar::at_servers::EndpointAtServers;
+use callring_sip::registrar::{Bindings, proxied};
+
 use super::liveness::Liveness;
 use super::message_fork::ForwardedMessage;
 use super::record::{DUE_MAX, load_bindings, store_bindings, user_of};
@@ -17,12 +24,6 @@ use super::server_request::ServerRequest;
 use crate::io::MissingRegistration;
 use crate::shard::common::{Deadlines, earliest};
 use crate::shard::context::ShardContext;
-use callring_app::PeerTable;
-use callring_base::ids::CallId;
-use callring_base::time::{Duration, Instant};
-use callring_sip::message::Message;
-use callring_sip::registrar::at_servers::EndpointAtServers;
-use callring_sip::registrar::{Bindings, proxied};
 
 /// The interval at which a user with gaps is reviewed. If the record has moved, its new owner
 /// reports the gaps meanwhile.

@@ -8,17 +8,17 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use callring_base::flow::Flow;
+use callring_base::ids::CallId;
+use callring_base::time::{Duration, Instant};
+use callring_sip::message::Message;
+use callring_sip::registrar::{Binding, Bindings};
 
 use super::pushes::{PushReason, push_task};
 use super::record::user_of;
 use crate::shard::common::Deadlines;
 use crate::shard::context::ShardContext;
 use crate::shard::transport::build_probe;
-use callring_base::flow::Flow;
-use callring_base::ids::CallId;
-use callring_base::time::{Duration, Instant};
-use callring_sip::message::Message;
-use callring_sip::registrar::{Binding, Bindings};
 
 /// The number of OPTIONS sent, a second apart.
 const ATTEMPTS: u8 = 5;

@@ -6,16 +6,16 @@
 
 use std::collections::BTreeMap;
 
+use callring_base::ids::CallId;
+use callring_base::task::{Task, TaskOutcome};
+use callring_base::time::{Duration, Instant};
+use callring_sip::registrar::Bindings;
 use serde_json::{Value, json};
 
 use super::pushes;
 use super::record::{DUE_MAX, load_bindings, store_bindings, try_run_task};
 use crate::shard::common::{Deadlines, earliest};
 use crate::shard::context::ShardContext;
-use callring_base::ids::CallId;
-use callring_base::task::{Task, TaskOutcome};
-use callring_base::time::{Duration, Instant};
-use callring_sip::registrar::Bindings;
 
 /// The maximum number of concurrent posts. Further users are queued.
 const OPEN_MAX: usize = 16;

@@ -11,12 +11,6 @@ mod value;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-
-use self::value::SharedValue;
-pub(crate) use self::value::SharedValueMerge;
-use super::common::{GatedOutput, Trigger, codec};
-use super::context::ShardContext;
 use callring_app::SharedRecord;
 use callring_app::shared_record::{Change, SharedRequest};
 use callring_base::ids::{CallId, SHARED};
@@ -25,6 +19,12 @@ use callring_base::task::{TaskError, TaskOutcome, TaskRun};
 use callring_base::time::{Duration, Instant, millis};
 use callring_cluster::named_record::AgedState;
 use callring_cluster::wire::{Ending, RelayPayload};
+use serde::{Deserialize, Serialize};
+
+use self::value::SharedValue;
+pub(crate) use self::value::SharedValueMerge;
+use super::common::{GatedOutput, Trigger, codec};
+use super::context::ShardContext;
 
 /// The retransmission interval of a request. Any hop may lose it.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);

@@ -8,14 +8,14 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-
-use crate::shard::common::codec;
 use callring_app::shared_record::{Change, Precondition};
 use callring_app::{SharedRecord, SharedVersion};
 use callring_base::limits::T1_X64;
 use callring_base::time::millis;
 use callring_cluster::named_record::{AgedState, NamedRecordMerge};
+use serde::{Deserialize, Serialize};
+
+use crate::shard::common::codec;
 
 /// The maximum number of write attempts remembered for deduplication. The oldest is forgotten
 /// first.
@@ -172,10 +172,10 @@ impl NamedRecordMerge for SharedValueMerge {
 
 #[cfg(test)]
 mod tests {
+    use callring_base::rng::{Rng, from_seed};
     use rand::RngExt as _;
 
     use super::*;
-    use callring_base::rng::{Rng, from_seed};
 
     fn put(only: Precondition, lasts_ms: u32) -> Change {
         Change {

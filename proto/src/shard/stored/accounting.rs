@@ -4,12 +4,12 @@
 //! The entry's name is Base64. It has the serialised fields of [`Accounting`], then the lost legs
 //! as an optional section, then extension fields.
 
+use callring_base::extension::{ExtensionError, Extensions, Suffix, Tag};
+use callring_sip::effect::LegId;
 use data_encoding::BASE64_NOPAD;
 
 use crate::shard::call_state::Accounting;
 use crate::shard::common::codec;
-use callring_base::extension::{ExtensionError, Extensions, Suffix, Tag};
-use callring_sip::effect::LegId;
 
 const ACCOUNTING_ENTRY: LegId = LegId::NONE;
 const TRANSFERS_TAG: Tag = 1;

@@ -10,11 +10,6 @@
 //! They are written up to the last one that is not empty. An empty name stands for no user.
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-
-use super::tasks::StoredTasks;
-use super::{accounting, compress};
-use crate::shard::call_state::{ActiveCall, CallSnapshot, RestoreError, SipSnapshot};
 use callring_app::{Apps, TimerId};
 use callring_base::extension::{ExtensionError, Suffix};
 use callring_base::time::{Duration, Instant, millis};
@@ -22,6 +17,11 @@ use callring_cluster::wire::strip_envelope;
 use callring_sip::call::OtherLegsSnapshot;
 use callring_sip::effect::LegId;
 use callring_sip::leg::{LegSnapshot, LegSnapshotExt, PendingInviteSnapshot};
+use serde::{Deserialize, Serialize};
+
+use super::tasks::StoredTasks;
+use super::{accounting, compress};
+use crate::shard::call_state::{ActiveCall, CallSnapshot, RestoreError, SipSnapshot};
 
 const FIRST_VERSION: u8 = 1;
 const UNCOMPRESSED_VERSION: u8 = 2;

@@ -1,11 +1,10 @@
 //! LZ4 compression of call state, with a preset SIP and SDP dictionary. The state is stored on
 //! every replica for the whole call, and half of it is common to all calls.
 
+use callring_base::limits::FRAME_BYTES_MAX;
 use lz4_flex::block::{
     compress_into_with_dict, decompress_into_with_dict, get_maximum_output_size,
 };
-
-use callring_base::limits::FRAME_BYTES_MAX;
 
 /// The preset dictionary, with the most common text last. It is part of the layout: any change
 /// needs a new state version.

@@ -1,10 +1,10 @@
 //! The layout of a call's unfinished tasks.
 
+use callring_base::task::{Task, TaskId};
+use callring_base::time::{Duration, millis};
 use serde::{Deserialize, Serialize};
 
 use crate::shard::call_state::Tasks;
-use callring_base::task::{Task, TaskId};
-use callring_base::time::{Duration, millis};
 
 /// Prefixes the name of a task whose payload is built from the application's state.
 const PAYLOAD_FROM_STATE: char = '\0';

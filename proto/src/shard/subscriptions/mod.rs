@@ -15,14 +15,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-
-use self::record::Subscription;
-pub(crate) use self::record::{Alternatives, SubscriptionDialog, SubscriptionMerge};
-use self::reports::Report;
-pub(crate) use self::reports::{report_accepted, report_end};
-use super::common::{Deadlines, earliest};
-use super::context::ShardContext;
-use crate::io::{SubscriptionSummary, UserSummary};
 use callring_app::PeerTable;
 use callring_base::flow::Flow;
 use callring_base::ids::{CallId, SUBSCRIPTION};
@@ -36,6 +28,14 @@ use callring_sip::header::NameAddr;
 use callring_sip::method::Method;
 use callring_sip::registrar::aor_of;
 use callring_sip::resolve::Target;
+
+use self::record::Subscription;
+pub(crate) use self::record::{Alternatives, SubscriptionDialog, SubscriptionMerge};
+use self::reports::Report;
+pub(crate) use self::reports::{report_accepted, report_end};
+use super::common::{Deadlines, earliest};
+use super::context::ShardContext;
+use crate::io::{SubscriptionSummary, UserSummary};
 
 /// The interval between two rounds, and the subscriptions that each ends. The remaining servers
 /// thus get at most 500 new subscriptions per second from one shard.

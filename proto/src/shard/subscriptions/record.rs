@@ -1,11 +1,11 @@
 //! The record of a proxied subscription, with its merge rules (NAMES.md N26).
 
 use bytes::Bytes;
+use callring_cluster::named_record::{AgedState, NamedRecordMerge};
 use serde::{Deserialize, Serialize};
 
 use crate::shard::common::codec;
 use crate::shard::transport::DialogRoute;
-use callring_cluster::named_record::{AgedState, NamedRecordMerge};
 
 /// The servers that could serve a subscription, as SIP URIs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

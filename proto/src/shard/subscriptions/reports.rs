@@ -5,14 +5,14 @@
 //! or the network may have been split meanwhile.
 
 use bytes::Bytes;
+use callring_base::ids::CallId;
+use callring_base::time::{Duration, Instant};
+use callring_cluster::wire::RelayPayload;
 use serde::{Deserialize, Serialize};
 
 use super::record::SubscriptionDialog;
 use crate::shard::common::{SentReport, codec};
 use crate::shard::context::ShardContext;
-use callring_base::ids::CallId;
-use callring_base::time::{Duration, Instant};
-use callring_cluster::wire::RelayPayload;
 
 /// The longest time for which a shard repeats a report.
 const REPEAT_MAX: Duration = Duration::from_mins(10);

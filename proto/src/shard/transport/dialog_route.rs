@@ -4,10 +4,6 @@
 
 use std::net::SocketAddr;
 
-use data_encoding::BASE64URL_NOPAD;
-use serde::{Deserialize, Serialize};
-
-use crate::shard::common::codec;
 use callring_base::flow::{Flow, Transport};
 use callring_sip::dialog::{contact_value, next_hop_of};
 use callring_sip::header::{HeaderName, NameAddr};
@@ -15,6 +11,10 @@ use callring_sip::locator::Sealer;
 use callring_sip::message::Message;
 use callring_sip::registrar::flow_to_bind;
 use callring_sip::resolve::Target;
+use data_encoding::BASE64URL_NOPAD;
+use serde::{Deserialize, Serialize};
+
+use crate::shard::common::codec;
 
 /// The URI parameter that identifies our values. One of them has the route as its value.
 const PARAM: &str = "callring";

@@ -5,8 +5,6 @@
 //! it learns that the request has been served.
 
 use bytes::Bytes;
-
-use crate::shard::common::{GatedCluster, Identifiers, key_of_registration};
 use callring_base::ids::CallId;
 use callring_cluster::wire;
 use callring_sip::htdigest::Users;
@@ -14,6 +12,8 @@ use callring_sip::locator::Sealer;
 use callring_sip::message::Message;
 use callring_sip::method::Method;
 use callring_sip::transaction::key::{Rfc2543Fields, TransactionKey};
+
+use crate::shard::common::{GatedCluster, Identifiers, key_of_registration};
 
 /// If this is a final response to a request that we relayed, stops resubmitting that request. A
 /// successor would treat it as new.

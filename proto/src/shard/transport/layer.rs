@@ -8,14 +8,15 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use super::own_addresses::OwnAddresses;
-use crate::shard::config::{Listener, Scope};
 use callring_app::{PeerRules, PeerTable};
 use callring_base::flow::{Flow, Transport, host_of};
 use callring_base::ids::NodeId;
 use callring_cluster::view::{Role, View};
 use callring_sip::dialog::Dialog;
 use callring_sip::resolve::Target;
+
+use super::own_addresses::OwnAddresses;
+use crate::shard::config::{Listener, Scope};
 
 /// The remote address of a flow whose destination is not known yet.
 pub(crate) const UNSPECIFIED: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);

@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::shard::config::Listener;
 use callring_app::PeerTable;
 use callring_base::dns::{Question, Reply};
 use callring_base::flow::{Flow, Transport};
@@ -19,6 +18,8 @@ use callring_sip::resolve::{
     ResolutionId, ResolveError, Resolver, SupportedTransports, TargetSet, Targets,
 };
 use callring_sip::uri::Uri;
+
+use crate::shard::config::Listener;
 
 /// The requester of a lookup.
 pub(crate) enum DnsRequester {

@@ -14,10 +14,6 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::layer::{ConnectTarget, TransportLayer, UNSPECIFIED, has_host, matches_family};
-use super::own_addresses::host_in;
-use crate::shard::common::{GatedCluster, Identifiers, LocalNode};
-use crate::shard::config::Scope;
 use callring_app::internal_dialog::{self, is_internal};
 use callring_app::pbx_rules::PbxRules;
 use callring_app::{Apps, PeerRules, PeerTable};
@@ -30,6 +26,11 @@ use callring_sip::leg::Leg;
 use callring_sip::registrar::Binding;
 use callring_sip::resolve::{Target, target_of, transport_of};
 use callring_sip::uri::{Scheme, Uri};
+
+use super::layer::{ConnectTarget, TransportLayer, UNSPECIFIED, has_host, matches_family};
+use super::own_addresses::host_in;
+use crate::shard::common::{GatedCluster, Identifiers, LocalNode};
+use crate::shard::config::Scope;
 
 /// The status of an advertised address, from worst to best.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

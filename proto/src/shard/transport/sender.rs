@@ -6,16 +6,6 @@
 //! connection (FLOWS.md F4.1). Connections that a UA has abandoned are closed too (F3.2).
 
 use bytes::Bytes;
-
-use super::external_media;
-use super::layer::TransportLayer;
-use super::select_flow::FlowSelector;
-use super::stateless_response::{build_stateless, retry_after};
-use crate::io::Output;
-use crate::shard::allow::without_refer;
-use crate::shard::common::{
-    GatedCluster, Identifiers, LocalNode, Outbox, ShardStats, label, position_key,
-};
 use callring_app::internal_dialog::is_internal;
 use callring_app::{Apps, PeerTable};
 use callring_base::flow::{Flow, Transport};
@@ -29,6 +19,16 @@ use callring_sip::orphan_2xx::{late_ack, late_cancel};
 use callring_sip::registrar::Binding;
 use callring_sip::transaction::client_non_invite::ClientNonInvite;
 use callring_sip::transaction::{Action, RELIABLE};
+
+use super::external_media;
+use super::layer::TransportLayer;
+use super::select_flow::FlowSelector;
+use super::stateless_response::{build_stateless, retry_after};
+use crate::io::Output;
+use crate::shard::allow::without_refer;
+use crate::shard::common::{
+    GatedCluster, Identifiers, LocalNode, Outbox, ShardStats, label, position_key,
+};
 
 /// No further header fields.
 pub(crate) const NO_FIELDS: &[(&str, &str)] = &[];

@@ -10,13 +10,12 @@ mod tasks;
 
 use std::sync::Arc;
 
+use app::ScriptedApp;
 use callring_proto::app::{
     App, AppSelection, Apps, Call, Choose, Dial, Event, Login, Message, Method, OutOfDialogRoute,
     RegistrationLimits, Reply, Source, Users,
 };
 use callring_proto::sip::digest::Hash;
-
-use app::ScriptedApp;
 
 /// The cluster's own user name and password.
 pub const LOGIN: (&str, &str) = ("us", "secret");

@@ -16,7 +16,6 @@ use callring_proto::sip::framing::{Framed, StreamFramer};
 use callring_proto::sip::sdp::Media;
 use callring_proto::sip::{HeaderName, Message, NameAddr, Params, ResponseBuilder, Uri, Via};
 use callring_testkit::ShardFixture;
-
 use dialled::OutgoingCallDriver;
 use history::{Choices, IncomingLegDriver};
 use transactions::Transaction;

@@ -31,15 +31,14 @@ use callring_webhooks::{RemoteApp, RemoteApps, StreamCapacity};
 
 use self::client::HostMonitor;
 use self::connect::Bots;
+pub(crate) use self::connect::connect_early;
+pub use self::connection::check;
 use self::host::Host;
+pub use self::host::StreamRow;
+pub(crate) use crate::conference::client::leave;
 use crate::conference::host::RoomHost;
 use crate::engine::Engines;
 use crate::prompt::PromptCache;
-
-pub(crate) use self::connect::connect_early;
-pub use self::connection::check;
-pub use self::host::StreamRow;
-pub(crate) use crate::conference::client::leave;
 
 /// A node's state for audio streams, both as their host and as the owner of their calls.
 pub struct Streams {

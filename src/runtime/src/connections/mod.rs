@@ -38,21 +38,20 @@ use tokio::task::AbortHandle;
 
 use self::accept::StreamListener;
 use self::admission::Admission;
-use self::handshakes::HandshakePool;
-use self::stall_detector::StallDetector;
-use crate::config::{NodeConfig, SipLimits, SipListener, StartError};
-use crate::readiness::Readiness;
-use crate::util::{Clock, Dscp, spawn};
-
 pub(crate) use self::dial::Dialer;
+use self::handshakes::HandshakePool;
 pub use self::host_addresses::{AddressWatcher, is_unassigned};
 pub use self::registry::ConnectionInfo;
+use self::stall_detector::StallDetector;
 pub(crate) use self::stats::ConnectionCounters;
 pub use self::stats::{ConnectionCounts, StreamStats};
 #[cfg(feature = "server")]
 pub use self::tcp_tickle::can_tickle;
 pub(crate) use self::tls::SipCertificates;
 pub(crate) use self::writer::ConnectionWriter;
+use crate::config::{NodeConfig, SipLimits, SipListener, StartError};
+use crate::readiness::Readiness;
+use crate::util::{Clock, Dscp, spawn};
 
 /// The TCP listen backlog.
 pub(crate) const BACKLOG: i32 = 4_096;

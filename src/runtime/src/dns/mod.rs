@@ -16,14 +16,13 @@ use std::time::Duration;
 
 use callring_proto::base::limits::DNS_QUERY_TIMEOUT;
 use callring_proto::sip::resolve::{Question, Reply};
+#[cfg(feature = "server")]
+pub use resolve::resolve_uri;
+use search::SearchList;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-
-#[cfg(feature = "server")]
-pub use resolve::resolve_uri;
-use search::SearchList;
 use wire::Query;
 
 /// How long to wait for a response before also querying the next server. A single server is queried

@@ -32,29 +32,28 @@ use callring_proto::app::{Apps, OriginateError, SignalError, Users};
 use callring_proto::base::ids::{CallId, MemberId, NodeId};
 use callring_proto::cluster::view::View;
 use callring_proto::io::{ControlRequest, ControlResponse, TraceRules};
+pub use callring_proto::shard::Scope;
 use callring_proto::shard::{Shard, originate_once, unregister};
 use tokio::sync::{mpsc, watch};
-
-use self::shutdown::shut_down;
-use crate::connections::{ConnectionInfo, StreamStats};
-use crate::membership::DuplicateNodeName;
-use crate::pki::Identity;
-use crate::quic::FabricError;
-use crate::shard::{Recording, TraceEvent};
-use crate::stats::{FabricStats, NodeStats};
 
 pub use self::drain::DrainTimeout;
 pub(crate) use self::node_runtime::NodeRuntime;
 #[doc(hidden)] // for the replay of captures
 pub use self::shutdown::LEAVE_FLUSH;
+use self::shutdown::shut_down;
 pub use crate::config::{
     ClusterConfig, MembershipPreset, NodeConfig, Placement, SipCertificate, SipLimits, SipListener,
     StartError, Transport,
 };
+use crate::connections::{ConnectionInfo, StreamStats};
+use crate::membership::DuplicateNodeName;
 pub use crate::membership::NONCE_EPOCH;
+use crate::pki::Identity;
 pub use crate::pki::Pki;
+use crate::quic::FabricError;
 pub use crate::quic::{AdminService, RevocationReport, RevokeError};
-pub use callring_proto::shard::Scope;
+use crate::shard::{Recording, TraceEvent};
+use crate::stats::{FabricStats, NodeStats};
 
 /// The reason why a node has failed permanently. Other members take over its calls.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -202,10 +202,10 @@ fn issuer_among(
 
 #[cfg(test)]
 mod tests {
+    use callring_testkit::text::assert_contains;
     use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
     use super::*;
-    use callring_testkit::text::assert_contains;
 
     /// Returns a leaf, its intermediate and their root, and the leaf's key.
     fn chain() -> ([String; 3], String) {

@@ -36,16 +36,15 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::archive::{Archive, Upload};
+pub(super) use self::callbacks::send_callback;
 use self::config::TwimlConfig;
 use self::storage::Storage;
+pub use self::storage::StorageError;
 use crate::RemoteApp;
 use crate::RemoteApps;
 use crate::audio::mixdown::Mixdown;
 use crate::health::{AttemptOutcome, FailureKind};
 use crate::locked;
-
-pub(super) use self::callbacks::send_callback;
-pub use self::storage::StorageError;
 
 /// For how long a document is requested from a server that accepts no connection.
 const CONNECT_TIME: Duration = Duration::from_secs(3);

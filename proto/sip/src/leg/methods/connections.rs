@@ -8,6 +8,9 @@
 //! A loss is only *presumed* if the member that holds the connection was declared down. The
 //! connection is used again if that member returns.
 
+use callring_base::flow::{Flow, FlowId, Transport};
+use callring_base::time::Instant;
+
 use crate::dialog::DialogState;
 use crate::effect::EndCause;
 use crate::leg::client_transaction::ClientTx;
@@ -15,8 +18,6 @@ use crate::leg::flow_switch::{FlowSwitcher, is_inbound};
 use crate::leg::methods::initial_invite::LostInvite;
 use crate::leg::{HangupOptions, Leg};
 use crate::message::Message;
-use callring_base::flow::{Flow, FlowId, Transport};
-use callring_base::time::Instant;
 
 /// # Lost connections
 impl Leg {

@@ -6,6 +6,8 @@
 //! cancellation and pass the INVITE's deadline on when one of them ends.
 
 use bytes::Bytes;
+use callring_base::flow::Flow;
+use callring_base::time::Instant;
 
 use crate::dialog::DialogState;
 use crate::effect::{ClientRequestId, EndCause};
@@ -13,8 +15,6 @@ use crate::leg::client_transaction::ClientTx;
 use crate::leg::dialler::DialState;
 use crate::leg::provisional::Provisionals;
 use crate::leg::{CallError, Egress, Leg};
-use callring_base::flow::Flow;
-use callring_base::time::Instant;
 
 /// How a pending initial INVITE is dropped when its responses can no longer arrive.
 pub(super) struct LostInvite {

@@ -5,9 +5,10 @@
 //! [`Leg::owes`], and calls [`Leg::send_owed`] or, if it has no CSeq number yet,
 //! [`Leg::delay_owed`].
 
+use callring_base::time::Instant;
+
 use crate::leg::dialler::DialState;
 use crate::leg::{CallError, Egress, Leg};
-use callring_base::time::Instant;
 
 /// A request that a leg can owe, and that can be postponed. An ACK and a BYE are never postponed;
 /// see [`Leg::owes_ack`] and [`Leg::owes_bye`].

@@ -1,6 +1,7 @@
 //! Sends requests within the dialog: those of the application, ACKs, PRACKs and retries.
 
 use bytes::Bytes;
+use callring_base::flow::Flow;
 
 use crate::dialog::body::find_sdp;
 use crate::dialog::{DialogState, is_session_refresh};
@@ -8,7 +9,6 @@ use crate::effect::ClientRequestId;
 use crate::leg::client_transaction::{ClientTx, RequestPurpose};
 use crate::leg::{CallError, Egress, Leg, PendingRequest};
 use crate::method::Method;
-use callring_base::flow::Flow;
 
 /// # Our requests
 impl Leg {

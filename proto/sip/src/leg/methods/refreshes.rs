@@ -5,10 +5,11 @@
 //! session refreshes itself. For both, the shard polls [`Leg::owes`] and then sends or postpones
 //! the request.
 
+use callring_base::time::Instant;
+
 use crate::dialog::{Dialog, Session};
 use crate::leg::{CallError, Egress, Leg};
 use crate::message::Message;
-use callring_base::time::Instant;
 
 /// # Target and session refreshes
 impl Leg {

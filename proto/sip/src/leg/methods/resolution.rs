@@ -4,14 +4,15 @@
 //! result. This happens in three situations: before the initial INVITE, when the callee's Contact
 //! or Record-Route names another host, and when a server stops responding to in-dialog requests.
 
+use callring_base::flow::Flow;
+use callring_base::time::Instant;
+
 use crate::effect::EndCause;
 use crate::leg::client_transaction::ClientTx;
 use crate::leg::dialler::DialState;
 use crate::leg::remote_target_dns::hostname_hop;
 use crate::leg::{Egress, Leg};
 use crate::resolve::{Target, TargetSet};
-use callring_base::flow::Flow;
-use callring_base::time::Instant;
 
 /// # DNS resolution and target failover
 impl Leg {

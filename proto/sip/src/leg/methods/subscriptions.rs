@@ -6,10 +6,10 @@
 //! sends or postpones the NOTIFY.
 
 use bytes::Bytes;
+use callring_base::time::Instant;
 
 use crate::effect::EndCause;
 use crate::leg::{CallError, Egress, Leg};
-use callring_base::time::Instant;
 
 /// # Subscriptions
 impl Leg {

@@ -6,6 +6,9 @@
 //! new CSeq, a BYE and an ACK are repeated unchanged, and a pending INVITE is cancelled or
 //! abandoned.
 
+use callring_base::flow::Flow;
+use callring_base::time::Instant;
+
 use crate::dialog::offer::PendingOffer;
 use crate::dialog::{DialogState, contact_value, next_hop};
 use crate::effect::EndCause;
@@ -15,8 +18,6 @@ use crate::leg::methods::initial_invite::LostInvite;
 use crate::leg::rewrite::with_contact;
 use crate::leg::{Leg, PendingInviteSnapshot, PendingRequest};
 use crate::method::Method;
-use callring_base::flow::Flow;
-use callring_base::time::Instant;
 
 /// # Takeovers
 impl Leg {

@@ -4,6 +4,7 @@
 use std::io::{Read as _, Write as _};
 
 use callring_proto::base::flow::Transport;
+use callring_testkit::text::assert_starts_with;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -11,7 +12,6 @@ use tokio_rustls::TlsConnector;
 
 use super::*;
 use crate::node::SipCertificate;
-use callring_testkit::text::assert_starts_with;
 
 const REQUEST: &str = "OPTIONS sip:a SIP/2.0\r\nVia: SIP/2.0/TCP h;branch=z9hG4bK1\r\n\
                      From: <sip:a@h>;tag=1\r\nTo: <sip:b@h>\r\nCall-ID: c\r\nCSeq: 1 OPTIONS\r\n\

@@ -32,13 +32,12 @@ use serde_json::Value;
 use tokio::sync::watch;
 
 use self::ended::Writers;
-use self::mp3::Encoders;
-use super::storage::{Result, Storage, StorageError};
-
 pub use self::index::{Kind, Listing, Position, Query};
+use self::mp3::Encoders;
 pub(super) use self::mp3::check_encoder;
 pub(super) use self::recordings::Upload;
 pub use self::recordings::{Audio, Format};
+use super::storage::{Result, Storage, StorageError};
 
 /// The length of the part of a recording's SID that names its call or conference.
 const PREFIX_LENGTH: usize = 18;
