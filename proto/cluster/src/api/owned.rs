@@ -97,7 +97,7 @@ impl<HeldOutput> Owned<'_, HeldOutput> {
 
     /// Returns whether the call is unreplicated only because no other member was available.
     #[must_use]
-    pub fn is_unreplicated(&self) -> bool {
+    pub fn awaits_replica(&self) -> bool {
         self.records
             .owned(self.key)
             .is_some_and(OwnedCall::awaits_replica_target)

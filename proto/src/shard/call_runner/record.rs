@@ -102,7 +102,7 @@ impl CallRunner<'_> {
         let is_early_by_policy = self.cx.policy.when == ReplicateFrom::Early;
         let replicates_early = call.replicates_early.unwrap_or(is_early_by_policy);
         let has_or_wants_record =
-            replicates_early || !has_no_record || self.cx.cluster.owned(self.key).is_unreplicated();
+            replicates_early || !has_no_record || self.cx.cluster.owned(self.key).awaits_replica();
 
         // A successor that responds to the caller must know of the ringing outgoing legs. A *plain*
         // call has only its incoming leg.

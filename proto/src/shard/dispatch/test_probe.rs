@@ -85,7 +85,7 @@ impl Shard {
 
         // A call that no other member could know has no encoded state yet.
         let is_unshared =
-            record.bare_state().is_empty() && self.cx.cluster.owned(key).is_unreplicated();
+            record.bare_state().is_empty() && self.cx.cluster.owned(key).awaits_replica();
         if is_unshared && let Some(call) = self.calls.get(key) {
             return call
                 .sip
