@@ -2,8 +2,8 @@
 //! `max_calls` and `max_cps`.
 //!
 //! Each shard has its own table, and the limits apply to the whole cluster. The shards therefore
-//! exchange reports: [`PeerTable::take_due_report`] produces this shard's, and [`PeerTable::on_reports`] takes
-//! the merged reports of the others.
+//! exchange reports: [`PeerTable::take_due_report`] produces this shard's, and
+//! [`PeerTable::on_reports`] takes the merged reports of the others.
 //!
 //! Counts cannot drift, because no shard keeps a running total for the others. The local count
 //! covers the calls that this shard runs, and a call's replicated record names its peers, so its

@@ -123,8 +123,8 @@ impl Answer {
         }
     }
 
-    /// Counts calls against the limits of the peers in this dial plan. Another application must have
-    /// declared those peers.
+    /// Counts calls against the limits of the peers in this dial plan. Another application must
+    /// have declared those peers.
     #[must_use]
     #[doc(hidden)]
     pub fn with_peers(mut self, peers: DialPlan) -> Self {

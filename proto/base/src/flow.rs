@@ -174,8 +174,8 @@ impl Connection {
     /// high. The number carries the mark because a flow's encoding is frozen.
     pub const WEB_PAGE_COUNT: u64 = 1 << 44;
 
-    /// Computes the number of the `count`-th connection that a shard has accepted. These numbers are
-    /// even and those of outbound connections are odd, so the two never collide.
+    /// Computes the number of the `count`-th connection that a shard has accepted. These numbers
+    /// are even and those of outbound connections are odd, so the two never collide.
     #[must_use]
     pub const fn number(count: u64, shard: ShardPosition) -> u64 {
         let index = count

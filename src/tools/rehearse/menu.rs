@@ -1,6 +1,6 @@
-//! A rehearsal's stateless IVR application, which runs as its own process. Its prompts are tones, and
-//! each DTMF digit selects the next one. The tone therefore shows whether the digit count survived
-//! and each digit was processed once.
+//! A rehearsal's stateless IVR application, which runs as its own process. Its prompts are tones,
+//! and each DTMF digit selects the next one. The tone therefore shows whether the digit count
+//! survived and each digit was processed once.
 
 use std::io;
 use std::net::SocketAddr;

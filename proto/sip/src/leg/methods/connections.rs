@@ -70,8 +70,8 @@ impl Leg {
         self.resend_on_outbound(now); // the request was retransmitted on the lost flow
     }
 
-    /// Like [`Leg::on_flow_lost`], for each inbound connection of the dialog or of a pending request
-    /// whose member is gone and may yet return.
+    /// Like [`Leg::on_flow_lost`], for each inbound connection of the dialog or of a pending
+    /// request whose member is gone and may yet return.
     pub fn presume_flows_lost(&mut self, is_member_gone: impl Fn(&Flow) -> bool, now: Instant) {
         let flows = self.clients.open_flows().chain([&self.dialog.flow]);
         let lost_flows: Vec<FlowId> = flows
