@@ -112,10 +112,12 @@ fn check_recording_dir(check: &mut Validator, raw: &RawConfig, app: &AppConfig) 
             .iter()
             .any(|remote| remote.settings.name == name && remote.is_agent())
     };
-    for name in &raw.recorded_rooms {
-        if uses_room(&name.value) {
+    for remote in &raw.remotes {
+        if let Some(room) = remote.recorded_room()
+            && uses_room(&remote.name.value)
+        {
             let text = "no room will be recorded; set `recording_dir` in a [[media]] table";
-            check.warn(name, text);
+            check.warn(room, text);
         }
     }
 }

@@ -60,9 +60,6 @@ pub(crate) struct RawConfig {
     pub(super) admin_tls: Option<RawTlsFiles>,
     pub(super) api_tls: Option<RawTlsFiles>,
     pub(super) remotes: Vec<RawRemote>,
-    /// The names of the applications whose `conference` has `record = true`, each with the place of
-    /// that key.
-    pub(super) recorded_rooms: Vec<Sourced<String>>,
     pub(super) registrar: RawRegistrar,
     pub(super) peers: Vec<RawPeer>,
     pub(super) routes: Vec<RawRoute>,
@@ -102,7 +99,6 @@ impl RawConfig {
         }
         if let Some(app) = top.table("app") {
             raw.read_app(app);
-            raw.recorded_rooms = recorded_rooms(document.top(tree.get_ref()));
         }
 
         raw.registrar = top
@@ -229,24 +225,4 @@ impl RawConfig {
 
         problems
     }
-}
-
-/// Returns the applications that record their rooms.
-///
-/// `RawRemote` does not expose the options of a room, so they are read a second time here. These
-/// sections are not finished, because the first reading has reported their unknown keys.
-fn recorded_rooms(mut top: Section<'_, '_>) -> Vec<Sourced<String>> {
-    let Some(mut app) = top.table("app") else {
-        return Vec::new();
-    };
-
-    let mut recorded = Vec::new();
-    for (name, mut table) in app.other_tables() {
-        if let Some(options) = table.json("conference")
-            && options.value["record"] == true
-        {
-            recorded.push(Sourced::new(name, options.place));
-        }
-    }
-    recorded
 }

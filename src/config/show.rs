@@ -8,9 +8,10 @@
 use callring_proto::base::sort::DynSort as _;
 use callring_runtime::config_reader::toml_reader::WrittenKey;
 use callring_runtime::config_reader::{Place, Setting};
+use callring_webhooks::config::{APP_KEYS, RawRemote};
 use serde_json::{Value, json};
 
-use super::keys::{self, TABLES};
+use super::keys::{self, REMOTE_APP, TABLES};
 use super::raw::RawConfig;
 use super::{Config, keywords};
 
@@ -37,7 +38,7 @@ pub(super) fn list(
     written: Vec<WrittenKey>,
 ) -> Vec<Setting> {
     let mut list = SettingList::default();
-    for table in TABLES {
+    for table in TABLES.iter().filter(|table| table.name != REMOTE_APP) {
         list.begin_table(table.name, None);
         for key in table.declared_keys().filter(|key| key.is_listed) {
             let (value, place) = raw.given.or_default(key);
@@ -53,10 +54,7 @@ pub(super) fn list(
         list.add_written(file, key);
     }
     for remote in &raw.remotes {
-        list.begin_table(&format!("app.{}", remote.name.value), None);
-        for (key, value) in remote.defaults() {
-            list.add(key, value, None);
-        }
+        list_remote_defaults(&mut list, remote);
     }
 
     // The sort is stable, so the order within a table is kept.
@@ -114,16 +112,18 @@ impl SettingList {
         });
     }
 
+    fn contains(&self, table: &str, key: &str) -> bool {
+        let is_same_key = |setting: &Setting| setting.table == table && setting.key == key;
+        self.settings.iter().any(is_same_key)
+    }
+
     /// Adds a key as the file has it, unless the key is already listed with its effective value. A
     /// flag or a variable may have overridden the file's value.
     fn add_written(&mut self, file: &str, written: WrittenKey) {
-        let is_same_key =
-            |setting: &Setting| setting.table == written.table && setting.key == written.key;
-
         let is_listed = match written.item {
             // `list_listeners` has listed every key of the listeners.
             Some(_) => written.table == "sip.listener",
-            None => self.settings.iter().any(is_same_key),
+            None => self.contains(&written.table, &written.key),
         };
         if !is_listed {
             self.settings.push(Setting {
@@ -133,6 +133,20 @@ impl SettingList {
                 value: written.value,
                 from: format!("{file}:{}", written.line),
             });
+        }
+    }
+}
+
+/// Lists the defaults of the keys that an `[app.NAME]` does not set, except the empty ones.
+fn list_remote_defaults(list: &mut SettingList, remote: &RawRemote) {
+    let table = format!("app.{}", remote.name.value);
+    list.begin_table(&table, None);
+
+    for key in APP_KEYS.iter().copied().flatten() {
+        let default = remote.default_of(key);
+        let is_empty = default.is_null() || default == json!([]);
+        if key.is_listed && !is_empty && !list.contains(&table, key.name) {
+            list.add(key.name, default, None);
         }
     }
 }

@@ -23,7 +23,7 @@ use super::{Config, periodic};
 use crate::{cdr, registrar, trace};
 
 /// Stands for every `[app.NAME]`.
-const REMOTE_APP: &str = "app.NAME";
+pub(super) const REMOTE_APP: &str = "app.NAME";
 
 /// All tables, in the order of `callring config show`.
 pub(super) const TABLES: &[Table] = &[
@@ -48,13 +48,9 @@ pub(super) const TABLES: &[Table] = &[
         .keys(&[app::KEYS])
         .effective(app::effective),
     Table::new(REMOTE_APP)
-        .reload(Reload::RestartWithRules)
-        .sharing(|key| match key {
-            "timeout_ms" | "patience_s" | "legless_s" | "fallback" | "hold" | "dial_to"
-            | "refer_from" | "cut_prompts" | "account_sid" => Sharing::Value,
-            "recordings" | "storage" | "twiml_url" | "stream" | "conference" => Sharing::Presence,
-            _ => Sharing::Local,
-        }),
+        .keys(callring_webhooks::config::APP_KEYS)
+        .reload(Reload::RestartWithRules),
+    Table::new("app.NAME.number").keys(&[callring_webhooks::config::NUMBER_KEYS]),
     Table::new("registrar").keys(&[registrar::config::KEYS]),
     Table::new("peer")
         .reload(Reload::Rule)

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use callring_runtime::config_reader::keys::Key;
 
-use super::super::keys::{TABLES, Table};
+use super::super::keys::{REMOTE_APP, TABLES, Table};
 use super::super::raw::RawConfig;
 use super::super::{Config, EXAMPLE, Env, Flags, Place, Problem};
 
@@ -77,28 +77,44 @@ fn wrap(words: &[String], prefix: &str) -> String {
     lines.join("\n")
 }
 
-/// Rewrites the paragraphs of the declared keys, which directly follow their table's header.
+/// Rewrites the paragraphs of the declared keys. Each keeps its place, and that of a new key is
+/// added after its table's last key.
 fn with_declared_keys(example: &str) -> String {
     let mut paragraphs = Vec::new();
-    let mut declared: Vec<&Key> = Vec::new();
-    for paragraph in example.trim_end().split("\n\n") {
+    let mut table_name = String::new();
+    // The keys of the current table that have no paragraph yet, and where those will be added.
+    let mut missing: Vec<&Key> = Vec::new();
+    let mut table_end = 0;
+
+    // The final header ends the last table, and is removed again.
+    for paragraph in example.trim_end().split("\n\n").chain(["[]"]) {
         let last_line = paragraph.lines().last().unwrap();
         let last_line = last_line.strip_prefix('#').unwrap_or(last_line);
+        let key_name = last_line.split(" = ").next();
 
         if last_line.starts_with('[') {
-            let name = last_line.trim_matches(['[', ']']);
-            let table = TABLES.iter().find(|table| table.name == name);
-            declared = table.into_iter().flat_map(Table::declared_keys).collect();
-            paragraphs.push(paragraph.to_owned());
-            paragraphs.extend(declared.iter().filter_map(|key| key_paragraph(name, key)));
-            continue;
-        }
+            let added = missing
+                .iter()
+                .filter_map(|key| key_paragraph(&table_name, key));
+            paragraphs.splice(table_end..table_end, added);
 
-        let name = last_line.split(" = ").next();
-        if declared.iter().all(|key| Some(key.name) != name) {
+            table_name = last_line
+                .trim_matches(['[', ']'])
+                .replace("app.menu", REMOTE_APP);
+            let table = TABLES.iter().find(|table| table.name == table_name);
+            missing = table.into_iter().flat_map(Table::declared_keys).collect();
+            paragraphs.push(paragraph.to_owned());
+            table_end = paragraphs.len();
+        } else if let Some(key) = missing.iter().find(|key| Some(key.name) == key_name) {
+            paragraphs.extend(key_paragraph(&table_name, key));
+            missing.retain(|key| Some(key.name) != key_name);
+            table_end = paragraphs.len();
+        } else {
             paragraphs.push(paragraph.to_owned());
         }
     }
+
+    paragraphs.pop();
     paragraphs.join("\n\n") + "\n"
 }
 
@@ -133,6 +149,13 @@ fn assert_current(file: &str, source: &str, current: &str) {
 fn example_describes_the_declared_keys() {
     let generated = with_declared_keys(EXAMPLE);
     assert_current("deploy/callring.toml", "the declared keys", &generated);
+}
+
+#[test]
+fn key_without_a_paragraph_is_added_to_its_table() {
+    let example = with_declared_keys(EXAMPLE);
+    let (without_last_key, _) = example.rsplit_once("\n\n").unwrap();
+    assert_eq!(with_declared_keys(without_last_key), example);
 }
 
 #[test]

@@ -9,14 +9,34 @@ mod tests;
 use callring_apps::media_commands::BEEP;
 use callring_apps::remote::check_commands;
 use callring_proto::sip::Uri;
-use callring_runtime::config_reader::{Section, Sourced, Validator};
+use callring_runtime::config_reader::Validator;
+use callring_runtime::config_reader::keys::{Json, Key, Reload, Sharing, Text, declare_keys};
 use serde_json::{Value, json};
 
 use self::pin_entry::PinEntry;
 pub(crate) use self::pin_entry::PinTally;
+use crate::config::{RawRemote, RemoteConfig};
 
 const PIN_DIGITS_MAX: usize = 32;
 const SPOKEN_PROMPT: &str = "say:Please enter the PIN, and then press the hash key.";
+
+declare_keys! {
+    pub(crate) table "app.NAME" with reload(Reload::RestartWithRules);
+
+    /// Without `url`, the application puts every call into a conference room. The keys are `name`,
+    /// `muted`, `hold`, `coach`, `tone`, `music`, `start_on_entry`, `end_on_exit`, `max`, `record`,
+    /// `pass_digits`, `play` and `bot`. Without `name`, the dialled user names the room. See
+    /// docs/conferences.md. Default: none.
+    const CONFERENCE: Key<Json> = Key::json("conference")
+        .sharing(Sharing::Presence)
+        .example(r#"{ name = "sales", tone = true }"#);
+
+    /// The digits that a caller must enter before that room. Default: none.
+    const PIN: Key<Text> = Key::text("pin", None).example(r#""4711""#);
+
+    /// The prompt that asks for them. Default: a spoken request with `tts_url`, or else a beep.
+    const PIN_PROMPT: Key<Text> = Key::text("pin_prompt", None).example(r#""pin.wav""#);
+}
 
 /// The room settings of an application with `conference`, validated.
 #[derive(Clone)]
@@ -34,105 +54,85 @@ impl std::fmt::Debug for RoomConfig {
     }
 }
 
-/// The settings of [`RoomConfig`] as written.
-#[derive(Clone, Debug)]
-pub(crate) struct RawRoom {
-    pub(crate) options: Option<Sourced<Value>>,
-    pin: Option<Sourced<String>>,
-    pin_prompt: Option<Sourced<String>>,
-}
-
 /// Validates one command. The error has only the reason, without the place in the command.
 fn check_command(command: &Value) -> Result<(), String> {
     let checked = check_commands(&json!([command]).to_string());
     checked.map_err(|reason| reason.splitn(3, ": ").last().unwrap_or_default().to_owned())
 }
 
-impl RawRoom {
-    pub(crate) fn read(app: &mut Section<'_, '_>) -> Self {
-        Self {
-            options: app.json("conference"),
-            pin: app.string("pin"),
-            pin_prompt: app.string("pin_prompt"),
+pub(crate) fn validate(
+    check: &mut Validator,
+    raw: &RawRemote,
+    app: &RemoteConfig,
+) -> Option<RoomConfig> {
+    let Some(given) = CONFERENCE.given(raw) else {
+        for given in PIN.given(raw).into_iter().chain(PIN_PROMPT.given(raw)) {
+            check.error(given, "this setting needs `conference`");
+        }
+        return None;
+    };
+
+    let mut options = given.value.as_object().cloned();
+    if let Some(options) = &mut options {
+        options.entry("name").or_insert("room".into());
+    }
+    let valid = match options {
+        None => Err(r#"expected a table, such as { name = "sales" } or {}"#.to_owned()),
+        _ if !app.settings.media => {
+            Err("a room needs a media engine; add a [[media]] table".into())
+        }
+        _ if given.value["record"] == true && app.recordings.is_none() => {
+            Err("record needs `recordings`".into())
+        }
+        Some(options) => check_command(&json!({"conference": options})),
+    };
+    if let Err(reason) = valid {
+        check.error(given, reason);
+    }
+
+    if app.urls.is_empty() && !app.streams.urls.is_empty() && given.value["bot"].is_null() {
+        check.warn(
+            given,
+            "callers enter the room, and `stream` is unused; add `bot = {}`",
+        );
+    }
+    if !app.urls.is_empty() {
+        check.warn(
+            given,
+            "an application with `url` ignores this; use the `conference` command",
+        );
+        if let Some(pin) = PIN.given(raw) {
+            check.warn(
+                pin,
+                "an application with `url` asks for no PIN; use the `collect` command",
+            );
         }
     }
 
-    pub(crate) fn validate(
-        &self,
-        check: &mut Validator,
-        app: &crate::RemoteConfig,
-    ) -> Option<RoomConfig> {
-        let Some(given) = &self.options else {
-            for given in self.pin.iter().chain(&self.pin_prompt) {
-                check.error(given, "this setting needs `conference`");
-            }
-            return None;
-        };
-
-        let mut options = given.value.as_object().cloned();
-        if let Some(options) = &mut options {
-            options.entry("name").or_insert("room".into());
-        }
-        let valid = match options {
-            None => Err(r#"expected a table, such as { name = "sales" } or {}"#.to_owned()),
-            _ if !app.settings.media => {
-                Err("a room needs a media engine; add a [[media]] table".into())
-            }
-            _ if given.value["record"] == true && app.recordings.is_none() => {
-                Err("record needs `recordings`".into())
-            }
-            Some(options) => check_command(&json!({"conference": options})),
-        };
-        if let Err(reason) = valid {
-            check.error(given, reason);
-        }
-
-        if app.urls.is_empty() && !app.streams.urls.is_empty() && given.value["bot"].is_null() {
-            check.warn(
-                given,
-                "callers enter the room, and `stream` is unused; add `bot = {}`",
-            );
-        }
-        if !app.urls.is_empty() {
-            check.warn(
-                given,
-                "an application with `url` ignores this; use the `conference` command",
-            );
-            if let Some(pin) = &self.pin {
-                check.warn(
-                    pin,
-                    "an application with `url` asks for no PIN; use the `collect` command",
-                );
-            }
-        }
-
-        let is_pin = |text: &str| {
-            (1..=PIN_DIGITS_MAX).contains(&text.len())
-                && text.bytes().all(|byte| byte.is_ascii_digit())
-        };
-        if let Some(pin) = &self.pin
-            && !is_pin(&pin.value)
-        {
-            check.error(pin, format!("expected 1 to {PIN_DIGITS_MAX} digits"));
-        }
-        if let Some(prompt) = &self.pin_prompt
-            && let Err(reason) = check_command(&json!({"play": prompt.value}))
-        {
-            check.error(prompt, reason);
-        }
-
-        let default = app.tts_url.as_ref().map_or(BEEP, |_| SPOKEN_PROMPT);
-        Some(RoomConfig {
-            app: app.settings.name,
-            options: given.value.clone(),
-            pin: self.pin.as_ref().map(|pin| pin.value.clone()),
-            pin_prompt: self
-                .pin_prompt
-                .as_ref()
-                .map_or(default, |prompt| &prompt.value)
-                .to_owned(),
-        })
+    let is_pin = |text: &str| {
+        (1..=PIN_DIGITS_MAX).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_digit())
+    };
+    if let Some(pin) = PIN.given(raw)
+        && !is_pin(&pin.value)
+    {
+        check.error(pin, format!("expected 1 to {PIN_DIGITS_MAX} digits"));
     }
+    if let Some(prompt) = PIN_PROMPT.given(raw)
+        && let Err(reason) = check_command(&json!({"play": prompt.value}))
+    {
+        check.error(prompt, reason);
+    }
+
+    let default = app.tts_url.as_ref().map_or(BEEP, |_| SPOKEN_PROMPT);
+    Some(RoomConfig {
+        app: app.settings.name,
+        options: given.value.clone(),
+        pin: PIN.value_if_given(raw),
+        pin_prompt: PIN_PROMPT
+            .given(raw)
+            .map_or(default, |prompt| &prompt.value)
+            .to_owned(),
+    })
 }
 
 /// The result of [`RoomConfig::respond`].

@@ -7,6 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use callring_apps::remote::{Settings, check_commands};
+use callring_runtime::config_reader::keys::{
+    Boolean, GivenValues, Json, Key, Number, Reload, Sharing, Text, Texts, declare_keys,
+};
 use callring_runtime::config_reader::{Section, Sourced, Validator, allowed_url, pattern};
 use callring_runtime::http::Url;
 use regex_lite::Regex;
@@ -14,12 +17,14 @@ use serde_json::{Value, json};
 
 use crate::BotUrl;
 use crate::agent;
-use crate::conference::{RawRoom, RoomConfig};
+use crate::conference::{self, RoomConfig};
 use crate::dial_to_lint;
 use crate::http_client_config::HttpConfig;
-use crate::speech::config::{RawSpeech, SpeechConfig};
-use crate::stream_config::{RawStreams, StreamConfig};
-use crate::twiml::config::{RawTwiml, TIMEOUT_MS, TwimlConfig};
+use crate::speech::config::SpeechConfig;
+use crate::stream_config::{self, StreamConfig};
+use crate::twiml::config::TwimlConfig;
+use crate::twiml::keys::TWIML_URL;
+use crate::{speech, twiml};
 
 /// The maximum number of remote applications. `URLS_MAX` limits the URLs of each.
 const APPS_MAX: usize = 256;
@@ -28,16 +33,103 @@ const URLS_MAX: usize = 16;
 const NAME_BYTES_MAX: usize = 32;
 /// The names of the built-in applications.
 pub const BUILT_IN: [&str; 3] = ["answer", "b2bua", "relay"];
-/// The defaults of the numeric keys. A TwiML application has another default for `timeout_ms`.
-const TIMEOUT_MS_DEFAULT: u64 = 3_000;
-const PATIENCE_S_DEFAULT: u64 = 20;
-const MAX_ASKED_DEFAULT: u64 = 256;
-const LEGLESS_S_DEFAULT: u64 = 86_400;
-/// The maximums of the numeric keys.
-const TIMEOUT_MS_MAX: u64 = 30_000;
-const PATIENCE_S_MAX: u64 = 3_600;
-const MAX_ASKED_MAX: u64 = 65_536;
-const LEGLESS_S_MAX: u64 = 30 * 86_400;
+
+declare_keys! {
+    pub(crate) table "app.NAME" with reload(Reload::RestartWithRules);
+
+    /// The webhook URL, or a list of up to 16 URLs that are tried in order. Default: none, so the
+    /// application's workers must connect to `[api]`.
+    const URL: Key<Texts> = Key::texts("url").example(r#"["http://127.0.0.1:9000/"]"#);
+
+    /// The timeout of one delivery attempt, in milliseconds ({range}). Default: {default}.
+    // A TwiML application has another default: see `RawRemote::default_of`.
+    const TIMEOUT_MS: Key<Number> = Key::number("timeout_ms", 1..=30_000, || 3_000).shared();
+
+    /// The time that an event waits for the application's response before `fallback` runs, in
+    /// seconds ({range}). Default: {default}.
+    const PATIENCE_S: Key<Number> = Key::number("patience_s", 1..=3_600, || 20).shared();
+
+    /// The maximum number of concurrent requests from one member to the application ({range}). New
+    /// calls get 503 while the same number of events is also queued. Default: {default}.
+    const MAX_ASKED: Key<Number> = Key::number("max_asked", 1..=65_536, || 256);
+
+    /// The maximum time that a call is kept without any leg, in seconds ({range}). Default:
+    /// {default}.
+    const LEGLESS_S: Key<Number> = Key::number("legless_s", 1..=30 * 86_400, || 86_400).shared();
+
+    /// A file (mode 0600) with the secret that signs webhook requests. It has one line, or two
+    /// during a rotation. The node reloads the file when it changes. Default: requests are not
+    /// signed.
+    const SECRET_FILE: Key<Text> =
+        Key::text("secret_file", None).example(r#""/etc/callring/menu.secret""#);
+
+    /// The directory of the prompts that `play` refers to. Every member needs the same files.
+    /// Default: none.
+    const SOUNDS: Key<Text> = Key::text("sounds", None).example(r#""/etc/callring/sounds""#);
+
+    /// A PEM file of the CAs to trust for the application's HTTPS URLs. Default: the system's CAs.
+    const CA: Key<Text> = Key::text("ca", None).example(r#""/etc/callring/menu-ca.pem""#);
+
+    /// A URL that receives the `over` event, which is the call detail record (CDR). Default: the
+    /// application receives it.
+    const CDR: Key<Text> = Key::text("cdr", None).example(r#""https://billing.example.com/calls""#);
+
+    /// A URL that receives finished recordings. See docs/media.md. Default: none.
+    const RECORDINGS: Key<Text> = Key::text("recordings", None)
+        .sharing(Sharing::Presence)
+        .example(r#""https://archive.example.com/recordings""#);
+
+    /// A URL that turns the text of a `say` command into audio. callring posts {"text": TEXT} and
+    /// expects a WAV or MP3 file. Default: none.
+    const TTS_URL: Key<Text> = Key::text("tts_url", None).example(r#""http://127.0.0.1:9100/""#);
+
+    /// The commands to run when the application has not responded within `patience_s`. Default: an
+    /// unanswered call gets 503, and an answered leg with nothing to do is hung up.
+    const FALLBACK: Key<Json> =
+        Key::json("fallback").shared().example(r#"[{ play = "sorry.wav" }, { hangup = {} }]"#);
+
+    /// The music on hold, which also plays while a caller waits for the application or for a
+    /// dialled leg. Default: none.
+    const HOLD: Key<Text> = Key::text("hold", None).shared().example(r#""hold.wav""#);
+
+    /// Regular expressions for the URIs that the application may dial; a target must match one.
+    /// Required to originate calls through an `[api]` address other than loopback. Default: any
+    /// target.
+    const DIAL_TO: Key<Texts> =
+        Key::texts("dial_to").shared().example(r"['^sip:[^@]+@10\.0\.0\.\d+$']");
+
+    /// If true, the application's `http://` URLs may point to hosts other than loopback. Default:
+    /// {default}.
+    const ALLOW_PLAIN: Key<Boolean> = Key::boolean("allow_plain", false);
+
+    /// Whether the answer to a `dial` with `join` cuts a prompt from the same response. The
+    /// `cut_prompt` of a command overrides it. Default: {default}.
+    const CUT_PROMPTS: Key<Boolean> = Key::boolean("cut_prompts", false).shared();
+
+    /// Whether an event is sent again after the status 500, an invalid response or two broken
+    /// connections. With false, it is skipped and `fallback` runs, which suits development.
+    /// Default: {default}.
+    const RETRY_ERRORS: Key<Boolean> = Key::boolean("retry_errors", true);
+
+    /// The peers whose callers and callees may transfer a call with REFER to any target in
+    /// `dial_to`, or "*" for every party. Default: none. An outside party then cannot transfer to a
+    /// public number, and in a TwiML application not at all.
+    const REFER_FROM: Key<Texts> = Key::texts("refer_from").shared().example(r#"["carrier"]"#);
+}
+
+/// The keys of `[app.NAME]`, in the order in which `callring config show` lists their defaults. A
+/// key that occurs twice is listed at its first place.
+pub const APP_KEYS: &[&[&Key]] = &[
+    KEYS,
+    stream_config::KEYS,
+    &[&speech::config::STT_CONFIDENCE],
+    speech::config::KEYS,
+    conference::KEYS,
+    twiml::keys::KEYS,
+];
+
+/// The keys of `[[app.NAME.number]]`.
+pub const NUMBER_KEYS: &[&Key] = twiml::numbers::KEYS;
 
 /// An `[app.NAME]`, validated.
 #[derive(Clone, Debug)]
@@ -118,104 +210,68 @@ pub struct NodeFeatures<'a> {
 #[derive(Clone, Debug)]
 pub struct RawRemote {
     pub name: Sourced<String>,
-    urls: Vec<Sourced<String>>,
-    timeout_ms: Option<Sourced<u64>>,
-    patience_s: Option<Sourced<u64>>,
-    max_asked: Option<Sourced<u64>>,
-    legless_s: Option<Sourced<u64>>,
-    secret_file: Option<Sourced<String>>,
-    sounds: Option<Sourced<String>>,
-    ca: Option<Sourced<String>>,
-    cdr: Option<Sourced<String>>,
-    recordings: Option<Sourced<String>>,
-    tts_url: Option<Sourced<String>>,
-    fallback: Option<Sourced<Value>>,
-    hold: Option<Sourced<String>>,
-    dial_to: Vec<Sourced<String>>,
-    allow_plain: Option<Sourced<bool>>,
-    cut_prompts: Option<Sourced<bool>>,
-    retry_errors: Option<Sourced<bool>>,
-    refer_from: Vec<Sourced<String>>,
-    streams: RawStreams,
-    speech: RawSpeech,
-    room: RawRoom,
-    twiml: RawTwiml,
+    given: GivenValues,
+    /// The `[[app.NAME.number]]` tables.
+    pub(crate) numbers: Vec<Sourced<GivenValues>>,
+}
+
+impl AsRef<GivenValues> for RawRemote {
+    fn as_ref(&self) -> &GivenValues {
+        &self.given
+    }
 }
 
 impl RawRemote {
     /// Reads the table `[app.NAME]`.
     pub fn read(name: String, mut app: Section<'_, '_>) -> Self {
-        let place = app.place();
-        let raw = Self {
-            name: Sourced { value: name, place },
-            urls: app.strings("url"),
-            timeout_ms: app.number("timeout_ms"),
-            patience_s: app.number("patience_s"),
-            max_asked: app.number("max_asked"),
-            legless_s: app.number("legless_s"),
-            secret_file: app.string("secret_file"),
-            sounds: app.string("sounds"),
-            ca: app.string("ca"),
-            cdr: app.string("cdr"),
-            recordings: app.string("recordings"),
-            tts_url: app.string("tts_url"),
-            fallback: app.json("fallback"),
-            hold: app.string("hold"),
-            dial_to: app.strings("dial_to"),
-            allow_plain: app.boolean("allow_plain"),
-            cut_prompts: app.boolean("cut_prompts"),
-            retry_errors: app.boolean("retry_errors"),
-            refer_from: app.strings("refer_from"),
-            streams: RawStreams::read(&mut app),
-            speech: RawSpeech::read(&mut app),
-            room: RawRoom::read(&mut app),
-            twiml: RawTwiml::read(&mut app),
-        };
+        let name = Sourced::new(name, app.place());
+        let mut given = GivenValues::default();
+        given.read(KEYS, &mut app);
+        given.read(stream_config::KEYS, &mut app);
+        given.read(speech::config::KEYS, &mut app);
+        given.read(conference::KEYS, &mut app);
+        given.read(twiml::keys::KEYS, &mut app);
+        let numbers = GivenValues::of_each(NUMBER_KEYS, app.tables(twiml::keys::NUMBER.name));
         app.finish();
-        raw
+
+        Self {
+            name,
+            given,
+            numbers,
+        }
     }
 
-    fn default_timeout_ms(&self) -> u64 {
-        match self.twiml.url() {
-            Some(_) => TIMEOUT_MS,
-            None => TIMEOUT_MS_DEFAULT,
+    /// Returns the default that `key` has in this application.
+    pub fn default_of(&self, key: &Key) -> Value {
+        if key.name == TIMEOUT_MS.name && self.is_twiml() {
+            return json!(twiml::config::TIMEOUT_MS);
         }
+        key.default()
+    }
+
+    /// Returns `conference`, if that has `record = true`.
+    pub fn recorded_room(&self) -> Option<&Sourced<Value>> {
+        let room = conference::CONFERENCE.given(self);
+        room.filter(|room| room.value["record"] == true)
+    }
+
+    fn is_twiml(&self) -> bool {
+        TWIML_URL.given(self).is_some()
+    }
+
+    fn timeout(&self, check: &mut Validator) -> Duration {
+        if self.is_twiml() && TIMEOUT_MS.given(self).is_none() {
+            return Duration::from_millis(twiml::config::TIMEOUT_MS);
+        }
+        Duration::from_millis(TIMEOUT_MS.value(check, self))
     }
 
     /// Returns whether only workers can respond to the application's events.
     fn needs_workers(&self) -> bool {
-        self.urls.is_empty()
-            && self.streams.urls.is_empty()
-            && self.room.options.is_none()
-            && self.twiml.url().is_none()
-    }
-
-    /// Returns the defaults of the keys that are not set.
-    pub fn defaults(&self) -> impl Iterator<Item = (&'static str, Value)> {
-        let numbers = [
-            ("timeout_ms", &self.timeout_ms, self.default_timeout_ms()),
-            ("patience_s", &self.patience_s, PATIENCE_S_DEFAULT),
-            ("max_asked", &self.max_asked, MAX_ASKED_DEFAULT),
-            ("legless_s", &self.legless_s, LEGLESS_S_DEFAULT),
-        ];
-        let flags = [
-            ("allow_plain", &self.allow_plain, false),
-            ("cut_prompts", &self.cut_prompts, false),
-            ("retry_errors", &self.retry_errors, true),
-        ];
-
-        let numbers = numbers
-            .into_iter()
-            .filter(|(_, given, _)| given.is_none())
-            .map(|(key, _, default)| (key, json!(default)));
-        let flags = flags
-            .into_iter()
-            .filter(|(_, given, _)| given.is_none())
-            .map(|(key, _, default)| (key, json!(default)));
-        numbers
-            .chain(flags)
-            .chain(self.streams.defaults())
-            .chain(self.speech.defaults())
+        URL.given(self).is_empty()
+            && stream_config::STREAM.given(self).is_empty()
+            && conference::CONFERENCE.given(self).is_none()
+            && !self.is_twiml()
     }
 }
 
@@ -294,26 +350,24 @@ fn adapt_to_twiml(check: &mut Validator, url: &Sourced<String>, config: &mut Rem
 
 fn validate_app(check: &mut Validator, raw: &RawRemote, node: NodeFeatures<'_>) -> RemoteConfig {
     let media = node.has_media;
-    let mut number =
-        |given: &Option<_>, max, default| -> u64 { check.number(given.as_ref(), 1, max, default) };
-    let timeout_ms = number(&raw.timeout_ms, TIMEOUT_MS_MAX, raw.default_timeout_ms());
-    let patience_s = number(&raw.patience_s, PATIENCE_S_MAX, PATIENCE_S_DEFAULT);
-    let max_asked = number(&raw.max_asked, MAX_ASKED_MAX, MAX_ASKED_DEFAULT);
-    let legless_s = number(&raw.legless_s, LEGLESS_S_MAX, LEGLESS_S_DEFAULT);
+    let timeout = raw.timeout(check);
+    let patience = Duration::from_secs(PATIENCE_S.value(check, raw));
+    let max_asked = MAX_ASKED.value(check, raw);
+    let legless = Duration::from_secs(LEGLESS_S.value(check, raw));
 
-    if let Some(excess) = raw.urls.get(URLS_MAX) {
+    if let Some(excess) = URL.given(raw).get(URLS_MAX) {
         check.error(excess, format!("too many URLs; the limit is {URLS_MAX}"));
     }
-    let allow_plain = raw.allow_plain.as_ref().is_some_and(|given| given.value);
+    let allow_plain = ALLOW_PLAIN.value(raw);
     let mut url = |given| allowed_url(given, allow_plain, &mut check.problems);
-    let urls = raw.urls.iter().filter_map(&mut url).collect();
-    let cdr = raw.cdr.as_ref().and_then(&mut url);
-    let recordings = raw.recordings.as_ref().and_then(&mut url);
-    let tts_url = raw.tts_url.as_ref().and_then(&mut url);
+    let urls = URL.given(raw).iter().filter_map(&mut url).collect();
+    let cdr = CDR.given(raw).and_then(&mut url);
+    let recordings = RECORDINGS.given(raw).and_then(&mut url);
+    let tts_url = TTS_URL.given(raw).and_then(&mut url);
 
     let compile = |given| dial_pattern(check, given);
-    let dial_to = raw.dial_to.iter().filter_map(compile).collect();
-    if let Some(given) = &raw.fallback
+    let dial_to = DIAL_TO.given(raw).iter().filter_map(compile).collect();
+    if let Some(given) = FALLBACK.given(raw)
         && let Err(reason) = check_commands(&given.value.to_string())
     {
         check.error(given, reason);
@@ -321,40 +375,34 @@ fn validate_app(check: &mut Validator, raw: &RawRemote, node: NodeFeatures<'_>) 
 
     let settings = Settings {
         name: app_name(check, &raw.name),
-        timeout: Duration::from_millis(timeout_ms),
-        patience: Duration::from_secs(patience_s),
-        fallback: raw.fallback.as_ref().map(|given| given.value.to_string()),
-        hold: raw.hold.as_ref().map(|given| given.value.clone()),
-        legless: Duration::from_secs(legless_s),
+        timeout,
+        patience,
+        fallback: FALLBACK.given(raw).map(|given| given.value.to_string()),
+        hold: HOLD.value_if_given(raw),
+        legless,
         dial_to,
         media,
         recordings: recordings.is_some(),
     };
 
-    let max_asked = usize::try_from(max_asked).unwrap_or(usize::MAX);
-    let explicit_timeout = raw.timeout_ms.as_ref().map(|_| settings.timeout);
-    let path = |given: &Option<Sourced<String>>| Some(PathBuf::from(&given.as_ref()?.value));
+    let explicit_timeout = TIMEOUT_MS.given(raw).map(|_| settings.timeout);
     let mut config = RemoteConfig {
         settings,
         urls,
-        secret_file: path(&raw.secret_file),
-        sounds: path(&raw.sounds),
+        secret_file: SECRET_FILE.path(raw),
+        sounds: SOUNDS.path(raw),
         max_asked,
         cdr,
         recordings,
         tts_url,
-        ca: path(&raw.ca),
+        ca: CA.path(raw),
         allow_plain,
-        cuts_prompts: raw.cut_prompts.as_ref().is_some_and(|given| given.value),
-        retries_errors: raw.retry_errors.as_ref().is_none_or(|given| given.value),
-        refer_from: refer_from(check, &raw.refer_from, node.peers),
+        cuts_prompts: CUT_PROMPTS.value(raw),
+        retries_errors: RETRY_ERRORS.value(raw),
+        refer_from: refer_from(check, REFER_FROM.given(raw), node.peers),
         http: Arc::default(),
-        streams: raw
-            .streams
-            .validate(check, allow_plain, media, explicit_timeout),
-        speech: raw
-            .speech
-            .validate(check, allow_plain, raw.tts_url.as_ref()),
+        streams: stream_config::validate(check, raw, media, explicit_timeout),
+        speech: speech::config::validate(check, raw),
         room: None,
         twiml: None,
     };
@@ -370,9 +418,9 @@ fn add_built_ins(
     node: NodeFeatures<'_>,
     config: &mut RemoteConfig,
 ) {
-    config.twiml = raw.twiml.validate(check, config, node);
-    config.room = raw.room.validate(check, config);
-    if let Some(url) = raw.twiml.url() {
+    config.twiml = twiml::config::validate(check, raw, config, node);
+    config.room = conference::validate(check, raw, config);
+    if let Some(url) = TWIML_URL.given(raw) {
         adapt_to_twiml(check, url, config);
     }
 

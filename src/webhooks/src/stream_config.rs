@@ -4,16 +4,44 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use callring_apps::remote::check_commands;
-use callring_runtime::config_reader::{Section, Sourced, Validator};
+use callring_runtime::config_reader::keys::{
+    Boolean, Json, Key, Number, Reload, Sharing, Text, Texts, declare_keys,
+};
+use callring_runtime::config_reader::{Sourced, Validator};
 use serde_json::{Value, json};
 
 use crate::BotUrl;
+use crate::config::{ALLOW_PLAIN, RawRemote};
 
 const URLS_MAX: usize = 16;
-const STREAMS_DEFAULT: u64 = 1_000;
-const STREAMS_MAX: u64 = 20_000;
 /// For how long a bot may send nothing, unless `timeout_ms` is set.
 const QUIET_DEFAULT: Duration = Duration::from_secs(60);
+
+declare_keys! {
+    pub(crate) table "app.NAME" with reload(Reload::RestartWithRules);
+
+    /// The WebSocket URLs of bots that speak Twilio's Media Streams protocol, tried in order.
+    /// Without `url`, the application connects every call to one. See docs/agents.md. Default:
+    /// none.
+    const STREAM: Key<Texts> = Key::texts("stream")
+        .sharing(Sharing::Presence)
+        .example(r#"["wss://bot-a.example.com/ws", "wss://bot-b.example.com/ws"]"#);
+
+    /// The custom parameters that every stream sends to its bot. Default: none.
+    const STREAM_PARAMETERS: Key<Json> =
+        Key::json("stream_parameters").example(r#"{ language = "de" }"#);
+
+    /// The maximum number of the application's streams and conference participants on one member
+    /// ({range}). Default: {default}.
+    const MAX_STREAMS: Key<Number> = Key::number("max_streams", 1..=20_000, || 1_000);
+
+    /// What follows a bot's connection that ends without a close frame while its server keeps
+    /// accepting: "resume", "resume_once" or "end". Default: {default}.
+    const ON_DISCONNECT: Key<Text> = Key::text("on_disconnect", Some("resume_once"));
+
+    /// Whether a stream connects to its bot before the call is answered. Default: {default}.
+    const CONNECT_FIRST: Key<Boolean> = Key::boolean("connect_first", true);
+}
 
 /// What happens when a connection ends without a close frame, and the bot's server still accepts
 /// connections.
@@ -28,16 +56,13 @@ pub enum OnDisconnect {
 }
 
 impl OnDisconnect {
-    fn validate(given: Option<&Sourced<String>>, check: &mut Validator) -> Self {
-        let Some(given) = given else {
-            return Self::ResumeOnce;
-        };
-
-        match &*given.value {
+    fn validate(check: &mut Validator, raw: &RawRemote) -> Self {
+        match &*ON_DISCONNECT.value(raw) {
             "resume" => Self::Resume,
             "resume_once" => Self::ResumeOnce,
             "end" => Self::End,
             _ => {
+                let given = ON_DISCONNECT.given(raw).expect("the default is valid");
                 check.error(given, r#"expected "resume", "resume_once" or "end""#);
                 Self::ResumeOnce
             }
@@ -57,16 +82,6 @@ pub struct StreamConfig {
     pub connects_first: bool,
     /// For how long a bot may send neither a message nor a pong.
     pub quiet_max: Duration,
-}
-
-/// The settings of [`StreamConfig`] as written.
-#[derive(Clone, Debug)]
-pub(crate) struct RawStreams {
-    pub(crate) urls: Vec<Sourced<String>>,
-    parameters: Option<Sourced<Value>>,
-    max: Option<Sourced<u64>>,
-    on_disconnect: Option<Sourced<String>>,
-    connect_first: Option<Sourced<bool>>,
 }
 
 fn parameters(given: &Value) -> Result<BTreeMap<String, String>, String> {
@@ -93,71 +108,46 @@ fn parameters(given: &Value) -> Result<BTreeMap<String, String>, String> {
     Ok(all)
 }
 
-impl RawStreams {
-    pub(crate) fn read(app: &mut Section<'_, '_>) -> Self {
-        Self {
-            urls: app.strings("stream"),
-            parameters: app.json("stream_parameters"),
-            max: app.number("max_streams"),
-            on_disconnect: app.string("on_disconnect"),
-            connect_first: app.boolean("connect_first"),
-        }
+/// `timeout` is `timeout_ms`, if that is set.
+pub(crate) fn validate(
+    check: &mut Validator,
+    raw: &RawRemote,
+    has_media: bool,
+    timeout: Option<Duration>,
+) -> StreamConfig {
+    if let Some(excess) = STREAM.given(raw).get(URLS_MAX) {
+        check.error(excess, format!("too many URLs; the limit is {URLS_MAX}"));
     }
 
-    /// Returns the defaults of the keys that are not set.
-    pub(crate) fn defaults(&self) -> impl Iterator<Item = (&'static str, Value)> {
-        let mut defaults = Vec::new();
-        if self.max.is_none() {
-            defaults.push(("max_streams", json!(STREAMS_DEFAULT)));
-        }
-        if self.on_disconnect.is_none() {
-            defaults.push(("on_disconnect", json!("resume_once")));
-        }
-        if self.connect_first.is_none() {
-            defaults.push(("connect_first", json!(true)));
-        }
-        defaults.into_iter()
+    let parse = |given: &Sourced<String>| {
+        BotUrl::parse(given.value.trim(), ALLOW_PLAIN.value(raw))
+            .map_err(|reason| check.error(given, reason))
+            .ok()
+    };
+    let urls = STREAM.given(raw).iter().filter_map(parse).collect();
+    if let Some(first) = STREAM.given(raw).first()
+        && !has_media
+    {
+        check.error(
+            first,
+            "a stream needs a media engine; add a [[media]] table",
+        );
     }
 
-    /// `timeout` is `timeout_ms`, if that is set.
-    pub(crate) fn validate(
-        &self,
-        check: &mut Validator,
-        allow_plain: bool,
-        has_media: bool,
-        timeout: Option<Duration>,
-    ) -> StreamConfig {
-        if let Some(excess) = self.urls.get(URLS_MAX) {
-            check.error(excess, format!("too many URLs; the limit is {URLS_MAX}"));
-        }
-
-        let parse = |given: &Sourced<String>| {
-            BotUrl::parse(given.value.trim(), allow_plain)
-                .map_err(|reason| check.error(given, reason))
-                .ok()
-        };
-        let urls = self.urls.iter().filter_map(parse).collect();
-        if let Some(first) = self.urls.first()
-            && !has_media
-        {
-            check.error(
-                first,
-                "a stream needs a media engine; add a [[media]] table",
-            );
-        }
-
-        let read = |given: &Sourced<Value>| {
-            parameters(&given.value)
-                .map_err(|reason| check.error(given, reason))
-                .ok()
-        };
-        StreamConfig {
-            urls,
-            parameters: self.parameters.as_ref().and_then(read).unwrap_or_default(),
-            max: check.number(self.max.as_ref(), 1, STREAMS_MAX, STREAMS_DEFAULT),
-            on_disconnect: OnDisconnect::validate(self.on_disconnect.as_ref(), check),
-            connects_first: self.connect_first.as_ref().is_none_or(|given| given.value),
-            quiet_max: timeout.unwrap_or(QUIET_DEFAULT),
-        }
+    let read = |given: &Sourced<Value>| {
+        parameters(&given.value)
+            .map_err(|reason| check.error(given, reason))
+            .ok()
+    };
+    StreamConfig {
+        urls,
+        parameters: STREAM_PARAMETERS
+            .given(raw)
+            .and_then(read)
+            .unwrap_or_default(),
+        max: MAX_STREAMS.value(check, raw),
+        on_disconnect: OnDisconnect::validate(check, raw),
+        connects_first: CONNECT_FIRST.value(raw),
+        quiet_max: timeout.unwrap_or(QUIET_DEFAULT),
     }
 }

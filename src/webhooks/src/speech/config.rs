@@ -5,13 +5,57 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use callring_apps::speech::is_language;
-use callring_runtime::config_reader::{Section, Sourced, Validator, allowed_url};
+use callring_runtime::config_reader::keys::{
+    Boolean, Json, Key, Number, Reload, Text, declare_keys,
+};
+use callring_runtime::config_reader::{Validator, allowed_url};
 use callring_runtime::http::Url;
-use serde_json::{Value, json};
+use serde_json::Value;
 
-const MODEL_DEFAULT: &str = "whisper-1";
-const TIMEOUT_DEFAULT_MS: u64 = 10_000;
-const TIMEOUT_MAX_MS: u64 = 120_000;
+use crate::config::{ALLOW_PLAIN, RawRemote, TTS_URL};
+
+declare_keys! {
+    pub(crate) table "app.NAME" with reload(Reload::RestartWithRules);
+
+    /// The URL of a speech recogniser with OpenAI's format. See docs/speech.md. Default: none.
+    const STT_URL: Key<Text> =
+        Key::text("stt_url", None).example(r#""https://api.openai.com/v1/audio/transcriptions""#);
+
+    /// The recogniser's model. Default: {default}.
+    const STT_MODEL: Key<Text> = Key::text("stt_model", Some("whisper-1"));
+
+    /// The language of speech for which no command names one. Default: the recogniser detects it,
+    /// or "en" with `twiml_url`.
+    const STT_LANGUAGE: Key<Text> = Key::text("stt_language", None).example(r#""de""#);
+
+    /// The time limit for recognising one utterance, from {range}. Default: {default}.
+    const STT_TIMEOUT_MS: Key<Number> = Key::number("stt_timeout_ms", 1..=120_000, || 10_000);
+
+    /// Whether to ask the recogniser for `verbose_json`, from which Whisper servers give a
+    /// confidence. Default: {default}.
+    const STT_CONFIDENCE: Key<Boolean> = Key::boolean("stt_confidence", false);
+
+    /// A file with the API key of `stt_url`. Default: none.
+    const STT_KEY_FILE: Key<Text> =
+        Key::text("stt_key_file", None).example(r#""/etc/callring/speech.key""#);
+
+    /// Selects the format of OpenAI's /v1/audio/speech for `tts_url`, with this model. See
+    /// docs/speech.md. Default: none.
+    const TTS_MODEL: Key<Text> = Key::text("tts_model", None).example(r#""tts-1""#);
+
+    /// That server's voice for each voice or language in a command, and its `default`. Default:
+    /// none.
+    const TTS_VOICES: Key<Json> =
+        Key::json("tts_voices").example(r#"{ alice = "nova", default = "alloy" }"#);
+
+    /// A file with the API key of `tts_url`. Default: none.
+    const TTS_KEY_FILE: Key<Text> =
+        Key::text("tts_key_file", None).example(r#""/etc/callring/speech.key""#);
+
+    /// Whether the log may quote the events and responses of an application with `stt_url`.
+    /// Default: {default}.
+    const LOG_TRANSCRIPTS: Key<Boolean> = Key::boolean("log_transcripts", false);
+}
 
 /// An application's speech settings other than `tts_url`, validated.
 #[derive(Clone, Debug)]
@@ -42,21 +86,6 @@ impl SpeechConfig {
     }
 }
 
-/// The settings of [`SpeechConfig`] as written.
-#[derive(Clone, Debug)]
-pub(crate) struct RawSpeech {
-    stt_url: Option<Sourced<String>>,
-    stt_model: Option<Sourced<String>>,
-    stt_language: Option<Sourced<String>>,
-    stt_timeout_ms: Option<Sourced<u64>>,
-    stt_confidence: Option<Sourced<bool>>,
-    stt_key_file: Option<Sourced<String>>,
-    tts_model: Option<Sourced<String>>,
-    tts_voices: Option<Sourced<Value>>,
-    tts_key_file: Option<Sourced<String>>,
-    log_transcripts: Option<Sourced<bool>>,
-}
-
 /// Adds the entries of a table. TOML reads `Polly.Amy` without quotes as a nested table.
 fn add_voices(voices: &mut BTreeMap<String, String>, prefix: &str, table: &Value) -> Option<()> {
     for (key, value) in table.as_object()? {
@@ -69,116 +98,73 @@ fn add_voices(voices: &mut BTreeMap<String, String>, prefix: &str, table: &Value
     Some(())
 }
 
-fn text(given: Option<&Sourced<String>>) -> Option<String> {
-    given.map(|given| given.value.clone())
+/// Warns of the settings that have no effect, or that do not fit their URL.
+fn warn_of_mismatches(check: &mut Validator, raw: &RawRemote) {
+    let tts_url = TTS_URL.given(raw);
+    if STT_URL.given(raw).is_none() {
+        let settings = [
+            STT_MODEL.given(raw),
+            STT_LANGUAGE.given(raw),
+            STT_KEY_FILE.given(raw),
+        ];
+        for given in settings.into_iter().flatten() {
+            check.warn(given, "this has no effect without `stt_url`");
+        }
+    }
+    if tts_url.is_none() {
+        for given in [TTS_MODEL.given(raw), TTS_KEY_FILE.given(raw)]
+            .into_iter()
+            .flatten()
+        {
+            check.warn(given, "this has no effect without `tts_url`");
+        }
+    }
+
+    if let Some(url) = tts_url.filter(|url| url.value.ends_with("/audio/speech"))
+        && TTS_MODEL.given(raw).is_none()
+    {
+        check.warn(url, "if this server has OpenAI's format, set `tts_model`");
+    }
+    if let Some(url) = STT_URL.given(raw)
+        && url.value.trim_end_matches('/').ends_with("/v1")
+    {
+        check.warn(
+            url,
+            "expected the whole URL, such as …/v1/audio/transcriptions",
+        );
+    }
 }
 
-impl RawSpeech {
-    pub(crate) fn read(app: &mut Section<'_, '_>) -> Self {
-        Self {
-            stt_url: app.string("stt_url"),
-            stt_model: app.string("stt_model"),
-            stt_language: app.string("stt_language"),
-            stt_timeout_ms: app.number("stt_timeout_ms"),
-            stt_confidence: app.boolean("stt_confidence"),
-            stt_key_file: app.string("stt_key_file"),
-            tts_model: app.string("tts_model"),
-            tts_voices: app.json("tts_voices"),
-            tts_key_file: app.string("tts_key_file"),
-            log_transcripts: app.boolean("log_transcripts"),
-        }
+pub(crate) fn validate(check: &mut Validator, raw: &RawRemote) -> SpeechConfig {
+    warn_of_mismatches(check, raw);
+    if let Some(given) = STT_LANGUAGE.given(raw)
+        && !is_language(&given.value)
+    {
+        check.error(given, r#"expected a language tag, such as "de" or "en-US""#);
     }
 
-    /// Returns the defaults of the keys that are not set.
-    pub(crate) fn defaults(&self) -> impl Iterator<Item = (&'static str, Value)> {
-        let mut defaults = Vec::new();
-        if self.stt_confidence.is_none() {
-            defaults.push(("stt_confidence", json!(false)));
-        }
-        if self.stt_model.is_none() {
-            defaults.push(("stt_model", json!(MODEL_DEFAULT)));
-        }
-        if self.stt_timeout_ms.is_none() {
-            defaults.push(("stt_timeout_ms", json!(TIMEOUT_DEFAULT_MS)));
-        }
-        if self.log_transcripts.is_none() {
-            defaults.push(("log_transcripts", json!(false)));
-        }
-        defaults.into_iter()
+    let mut tts_voices = BTreeMap::new();
+    if let Some(given) = TTS_VOICES.given(raw)
+        && add_voices(&mut tts_voices, "", &given.value).is_none()
+    {
+        check.error(
+            given,
+            r#"expected a table of voices, such as { alice = "nova" }"#,
+        );
     }
 
-    /// Warns of the settings that have no effect, or that do not fit their URL.
-    fn warn_of_mismatches(&self, check: &mut Validator, tts_url: Option<&Sourced<String>>) {
-        if self.stt_url.is_none() {
-            let settings = [&self.stt_model, &self.stt_language, &self.stt_key_file];
-            for given in settings.into_iter().flatten() {
-                check.warn(given, "this has no effect without `stt_url`");
-            }
-        }
-        if tts_url.is_none() {
-            for given in [&self.tts_model, &self.tts_key_file].into_iter().flatten() {
-                check.warn(given, "this has no effect without `tts_url`");
-            }
-        }
-
-        if let Some(url) = tts_url.filter(|url| url.value.ends_with("/audio/speech"))
-            && self.tts_model.is_none()
-        {
-            check.warn(url, "if this server has OpenAI's format, set `tts_model`");
-        }
-        if let Some(url) = &self.stt_url
-            && url.value.trim_end_matches('/').ends_with("/v1")
-        {
-            check.warn(
-                url,
-                "expected the whole URL, such as …/v1/audio/transcriptions",
-            );
-        }
-    }
-
-    pub(crate) fn validate(
-        &self,
-        check: &mut Validator,
-        allow_plain: bool,
-        tts_url: Option<&Sourced<String>>,
-    ) -> SpeechConfig {
-        self.warn_of_mismatches(check, tts_url);
-        if let Some(given) = &self.stt_language
-            && !is_language(&given.value)
-        {
-            check.error(given, r#"expected a language tag, such as "de" or "en-US""#);
-        }
-
-        let mut tts_voices = BTreeMap::new();
-        if let Some(given) = &self.tts_voices
-            && add_voices(&mut tts_voices, "", &given.value).is_none()
-        {
-            check.error(
-                given,
-                r#"expected a table of voices, such as { alice = "nova" }"#,
-            );
-        }
-
-        let timeout = self.stt_timeout_ms.as_ref();
-        let timeout_ms = check.number(timeout, 1, TIMEOUT_MAX_MS, TIMEOUT_DEFAULT_MS);
-        let url = |given| allowed_url(given, allow_plain, &mut check.problems);
-        SpeechConfig {
-            stt_url: self.stt_url.as_ref().and_then(url),
-            stt_model: text(self.stt_model.as_ref()).unwrap_or_else(|| MODEL_DEFAULT.to_owned()),
-            stt_language: text(self.stt_language.as_ref()),
-            stt_timeout: Duration::from_millis(timeout_ms),
-            stt_confidence: self
-                .stt_confidence
-                .as_ref()
-                .is_some_and(|given| given.value),
-            stt_key_file: text(self.stt_key_file.as_ref()).map(PathBuf::from),
-            tts_model: text(self.tts_model.as_ref()),
-            tts_voices,
-            tts_key_file: text(self.tts_key_file.as_ref()).map(PathBuf::from),
-            logs_transcripts: self
-                .log_transcripts
-                .as_ref()
-                .is_some_and(|given| given.value),
-        }
+    let timeout_ms = STT_TIMEOUT_MS.value(check, raw);
+    let url = |given| allowed_url(given, ALLOW_PLAIN.value(raw), &mut check.problems);
+    SpeechConfig {
+        stt_url: STT_URL.given(raw).and_then(url),
+        stt_model: STT_MODEL.value(raw),
+        stt_language: STT_LANGUAGE.value_if_given(raw),
+        stt_timeout: Duration::from_millis(timeout_ms),
+        stt_confidence: STT_CONFIDENCE.value(raw),
+        stt_key_file: STT_KEY_FILE.path(raw),
+        tts_model: TTS_MODEL.value_if_given(raw),
+        tts_voices,
+        tts_key_file: TTS_KEY_FILE.path(raw),
+        logs_transcripts: LOG_TRANSCRIPTS.value(raw),
     }
 }

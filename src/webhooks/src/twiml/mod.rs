@@ -11,7 +11,8 @@ pub mod announcements;
 pub mod archive;
 mod callbacks;
 pub(super) mod config;
-mod numbers;
+pub(crate) mod keys;
+pub(crate) mod numbers;
 pub mod preflight;
 mod storage;
 

@@ -16,6 +16,7 @@ pub enum GivenValue {
     Texts(Vec<Sourced<String>>),
     Boolean(Sourced<bool>),
     CodePoint(Sourced<Dscp>),
+    Json(Sourced<Value>),
 }
 
 impl GivenValue {
@@ -27,6 +28,7 @@ impl GivenValue {
             Self::Texts(given) => given.first().map(|first| &first.place),
             Self::Boolean(given) => Some(&given.place),
             Self::CodePoint(given) => Some(&given.place),
+            Self::Json(given) => Some(&given.place),
         }
     }
 
@@ -37,6 +39,7 @@ impl GivenValue {
             Self::Texts(given) => json!(Sourced::values(given)),
             Self::Boolean(given) => json!(given.value),
             Self::CodePoint(given) => json!(given.value.tos() >> 2),
+            Self::Json(given) => given.value.clone(),
         }
     }
 }

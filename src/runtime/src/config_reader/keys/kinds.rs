@@ -177,6 +177,11 @@ impl Key<Text> {
         self.given(values).filter(|given| !given.value.is_empty())
     }
 
+    /// Returns the given string without its origin.
+    pub fn value_if_given(&self, values: &impl AsRef<GivenValues>) -> Option<String> {
+        self.given(values).map(|given| given.value.clone())
+    }
+
     /// Returns the given string as a path.
     pub fn path(&self, values: &impl AsRef<GivenValues>) -> Option<PathBuf> {
         self.given(values).map(|given| PathBuf::from(&given.value))
@@ -324,6 +329,28 @@ impl Key<CodePoint> {
     pub fn value(&self, values: &impl AsRef<GivenValues>) -> Option<Dscp> {
         match values.as_ref().get(self)? {
             GivenValue::CodePoint(given) => Some(given.value),
+            _ => None,
+        }
+    }
+}
+
+/// A value of any type, which the code that uses it validates. There is none by default.
+pub struct Json;
+
+impl Kind for Json {
+    fn read(&self, table: &mut Section<'_, '_>, name: &'static str) -> Option<GivenValue> {
+        table.json(name).map(GivenValue::Json)
+    }
+}
+
+impl Key<Json> {
+    pub const fn json(name: &'static str) -> Self {
+        Self::new(name, Json)
+    }
+
+    pub fn given<'a>(&self, values: &'a impl AsRef<GivenValues>) -> Option<&'a Sourced<Value>> {
+        match values.as_ref().get(self)? {
+            GivenValue::Json(given) => Some(given),
             _ => None,
         }
     }

@@ -15,7 +15,7 @@ use serde_json::Value;
 
 pub use self::given::{GivenValue, GivenValues};
 pub use self::kinds::{
-    Boolean, Choice, CodePoint, Custom, Kind, NoDefault, Number, NumberDefault, Text, Texts,
+    Boolean, Choice, CodePoint, Custom, Json, Kind, NoDefault, Number, NumberDefault, Text, Texts,
 };
 pub use crate::declare_keys;
 
@@ -158,6 +158,11 @@ impl<K> Key<K> {
 }
 
 impl Key {
+    /// Returns the default, which is null if there is none.
+    pub fn default(&self) -> Value {
+        self.kind.default()
+    }
+
     /// Returns the description with its range and default, or `None` if the key has none.
     pub fn description(&self) -> Option<String> {
         let mut text = self

@@ -2,8 +2,11 @@
 
 use std::path::PathBuf;
 
-use callring_runtime::config_reader::{Section, Sourced, Validator, allowed_url};
+use callring_runtime::config_reader::{Validator, allowed_url};
 use rusty_s3::{Bucket, UrlStyle};
+
+use crate::config::RawRemote;
+use crate::twiml::keys::{STORAGE, STORAGE_KEY_FILE, STORAGE_REGION};
 
 const DEFAULT_REGION: &str = "us-east-1";
 
@@ -28,15 +31,6 @@ pub(super) struct Location {
     pub(super) bucket: Bucket,
     /// The start of all keys. It is empty, or ends with a slash.
     pub(super) prefix: String,
-}
-
-/// The settings of [`StorageConfig`] as written.
-#[derive(Clone, Debug)]
-pub(crate) struct RawStorage {
-    /// The value of `storage`: a directory, or the URL of a bucket.
-    pub place: Option<Sourced<String>>,
-    key_file: Option<Sourced<String>>,
-    region: Option<Sourced<String>>,
 }
 
 /// Returns the region in a host of AWS, such as `BUCKET.s3.REGION.amazonaws.com`.
@@ -75,56 +69,41 @@ fn locations(text: &str, region: Option<&str>) -> Option<Vec<Location>> {
     Some(Vec::from_iter(in_path.into_iter().chain(in_host))).filter(|all| !all.is_empty())
 }
 
-impl RawStorage {
-    pub(crate) fn read(app: &mut Section<'_, '_>) -> Self {
-        Self {
-            place: app.string("storage"),
-            key_file: app.string("storage_key_file"),
-            region: app.string("storage_region"),
-        }
-    }
-
-    /// Returns the settings that are given.
-    pub(crate) fn given(&self) -> impl Iterator<Item = &Sourced<String>> {
-        [&self.place, &self.key_file, &self.region]
+pub(crate) fn validate(
+    check: &mut Validator,
+    raw: &RawRemote,
+    allow_plain: bool,
+) -> Option<StorageConfig> {
+    let Some(given) = STORAGE
+        .given(raw)
+        .filter(|given| given.value.contains("://"))
+    else {
+        for given in STORAGE_KEY_FILE
+            .given(raw)
             .into_iter()
-            .flatten()
-    }
-
-    pub(crate) fn validate(
-        &self,
-        check: &mut Validator,
-        allow_plain: bool,
-    ) -> Option<StorageConfig> {
-        let Some(given) = self
-            .place
-            .as_ref()
-            .filter(|given| given.value.contains("://"))
-        else {
-            for given in self.key_file.iter().chain(&self.region) {
-                check.error(given, "this setting needs the URL of a bucket in `storage`");
-            }
-            let path = self.place.as_ref()?.value.clone();
-            return Some(StorageConfig::Directory(path.into()));
-        };
-
-        allowed_url(given, allow_plain, &mut check.problems)?;
-        let region = self.region.as_ref().map(|region| &*region.value);
-        let Some(locations) = locations(&given.value, region) else {
-            let expected = "expected https://HOST/BUCKET or https://BUCKET.HOST, and optionally \
-                            /PREFIX, of letters, digits and -_.";
-            check.error(given, expected);
-            return None;
-        };
-
-        if self.key_file.is_none() {
-            check.error(given, "a bucket needs `storage_key_file`");
+            .chain(STORAGE_REGION.given(raw))
+        {
+            check.error(given, "this setting needs the URL of a bucket in `storage`");
         }
-        Some(StorageConfig::S3(BucketConfig {
-            locations,
-            key_file: self.key_file.as_ref()?.value.clone().into(),
-        }))
+        return STORAGE.path(raw).map(StorageConfig::Directory);
+    };
+
+    allowed_url(given, allow_plain, &mut check.problems)?;
+    let region = STORAGE_REGION.given(raw).map(|region| &*region.value);
+    let Some(locations) = locations(&given.value, region) else {
+        let expected = "expected https://HOST/BUCKET or https://BUCKET.HOST, and optionally \
+                        /PREFIX, of letters, digits and -_.";
+        check.error(given, expected);
+        return None;
+    };
+
+    if STORAGE_KEY_FILE.given(raw).is_none() {
+        check.error(given, "a bucket needs `storage_key_file`");
     }
+    Some(StorageConfig::S3(BucketConfig {
+        locations,
+        key_file: STORAGE_KEY_FILE.path(raw)?,
+    }))
 }
 
 #[cfg(test)]
