@@ -21,7 +21,10 @@ use super::{farm, keywords, pbx_rules, peer, peer_credentials, periodic, route_o
 use crate::registrar::config::PeerUser;
 
 pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListener]) -> AppConfig {
-    let peers = raw.peers.iter().filter_map(|peer| peer.name.as_ref());
+    let peers = raw
+        .peers
+        .iter()
+        .filter_map(|peer| keys::peer::NAME.given(peer));
     let node = NodeFeatures {
         api: keys::api::LISTEN.given(raw).map(|listen| &*listen.value),
         has_media: !raw.media.is_empty(),
@@ -46,7 +49,7 @@ pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListene
         apps: &apps,
         has_when: replication::WHEN.given(raw).is_some(),
     };
-    let mut routing = routing::validate(&raw.peers, &raw.routes, defaults, &mut check.problems);
+    let mut routing = routing::validate(check, &raw.peers, &raw.routes, defaults);
     let has_engines = !raw.media.is_empty();
     farm::validate(check, &raw.routes, has_engines, &mut routing, kind);
     route_options::validate(check, &raw.routes, &mut routing, kind);
@@ -54,8 +57,8 @@ pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListene
     pbx_rules::validate(check, &raw.peers, &mut routing.peers, sip);
 
     let peer_users = raw.peers.iter().map(|peer| PeerUser {
-        user: peer.user.as_ref(),
-        registered: peer.registered.as_ref(),
+        user: keys::peer::USER.given(peer),
+        registered: keys::peer::REGISTERED.given(peer),
     });
     let mut app = AppConfig {
         kind,
@@ -204,7 +207,10 @@ fn apply_open_with_b2bua(
         .problems
         .extend(routing::missing_targets(&raw.routes, app));
     if let Some(text) = routing::check_b2bua(app, exposed) {
-        let route_apps = raw.routes.iter().filter_map(|route| route.app.as_ref());
+        let route_apps = raw
+            .routes
+            .iter()
+            .filter_map(|route| keys::route::APP.given(route));
         let first_app = keys::app::KIND
             .given(raw)
             .into_iter()
@@ -220,12 +226,8 @@ fn apply_open_with_b2bua(
 /// Assigns the routes with `media = "relay"` to the relaying application.
 fn assign_relay_routes(check: &mut Validator, raw_routes: &[RawRoute], app: &mut AppConfig) {
     for (raw, route) in raw_routes.iter().zip(&mut app.routing.routes) {
-        let relays = check.choice(
-            raw.media.as_ref(),
-            &[("auto", false), ("direct", false), ("relay", true)],
-            false,
-        );
-        let given = match &raw.media {
+        let relays = keys::route::MEDIA.value(check, raw);
+        let given = match keys::route::MEDIA.given(raw) {
             Some(given) if relays => given,
             _ => continue,
         };

@@ -10,20 +10,9 @@ use callring_proto::sip::dialog::next_hop_of;
 use callring_runtime::config_reader::{Sourced, Validator};
 
 use super::app::AppKind;
+use super::keys;
 use super::raw_route::RawRoute;
 use super::routing::{is_b2bua, is_registered};
-
-/// With `balance = "hash"`, the lookup of the route orders the targets by [`Route::hash_on`], and
-/// they are then tried in that order.
-pub(super) const HASH: &str = "hash";
-const BALANCE: [(&str, Balance); 4] = [
-    ("order", Balance::Order),
-    ("round_robin", Balance::RoundRobin),
-    ("least_calls", Balance::LeastCalls),
-    (HASH, Balance::Order),
-];
-/// The values of `on_lost`, each with whether the call is redialled.
-const ON_LOST: [(&str, bool); 2] = [("hangup", false), ("redial", true)];
 
 /// Sets these keys in the routes. `kind` is the node's default application.
 pub(super) fn validate(
@@ -34,9 +23,9 @@ pub(super) fn validate(
     kind: AppKind,
 ) {
     for (raw, route) in raw_routes.iter().zip(&mut routing.routes) {
-        let balance = raw.balance.as_ref();
-        let on_lost = raw.on_lost.as_ref();
-        let hold = raw.hold.as_ref();
+        let balance = keys::route::BALANCE.given(raw);
+        let on_lost = keys::route::ON_LOST.given(raw);
+        let hold = keys::route::HOLD.given(raw);
         let Some(first_key) = balance.or(on_lost).or(hold) else {
             continue;
         };
@@ -46,8 +35,8 @@ pub(super) fn validate(
             check.error(first_key, text);
         }
 
-        route.balance = check.choice(balance, &BALANCE, Balance::Order);
-        route.redials = check.choice(on_lost, &ON_LOST, false);
+        route.balance = keys::route::BALANCE.value(check, raw);
+        route.redials = keys::route::ON_LOST.value(check, raw);
         route.hold = hold.map(|hold| hold.value.clone());
 
         let relays = has_engines && !route.has_direct_media;
@@ -67,7 +56,7 @@ pub(super) fn validate(
             _ => {}
         }
 
-        for target in &raw.to {
+        for target in keys::route::TO.given(raw) {
             check_target(check, target, route, &routing.peers);
         }
     }

@@ -1,6 +1,6 @@
 //! Converts between the configuration's keywords and the enum values that they stand for.
 
-use callring_apps::routing::{Redirects, Transfers};
+use callring_apps::routing::Transfers;
 use callring_proto::cluster::policy::ReplicateFrom;
 use callring_runtime::node::Scope;
 
@@ -19,10 +19,6 @@ pub(super) const WHEN: [(&str, ReplicateFrom); 2] = [
 /// `transfers` of a route or a peer: whether they are executed.
 pub(super) const TRANSFERS: [(&str, Transfers); 2] =
     [("pass", Transfers::Pass), ("execute", Transfers::Execute)];
-
-/// `redirects` of a route.
-pub(super) const REDIRECTS: [(&str, Redirects); 2] =
-    [("pass", Redirects::Pass), ("follow", Redirects::Follow)];
 
 pub(super) const fn when(when: ReplicateFrom) -> &'static str {
     match when {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use callring_proto::base::quota::{Quotas, SourcePinning};
 use callring_runtime::config_reader::{Sourced, Validator};
 
-use super::keys::limits;
+use super::keys::{limits, peer};
 use super::raw::RawConfig;
 
 pub(super) fn quotas(check: &mut Validator, raw: &RawConfig) -> Quotas {
@@ -36,9 +36,11 @@ pub(super) fn quotas(check: &mut Validator, raw: &RawConfig) -> Quotas {
             quotas.unpinned.push(index);
         }
     }
-    for peer in &raw.peers {
-        let name = peer.name.as_ref().map(|name| name.value.clone());
-        quotas.pins.extend(name.zip(pin(check, peer.pin.as_ref())));
+    for raw_peer in &raw.peers {
+        let name = peer::NAME.value_if_given(raw_peer);
+        quotas
+            .pins
+            .extend(name.zip(pin(check, peer::PIN.given(raw_peer))));
     }
 
     quotas

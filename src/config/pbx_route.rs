@@ -11,32 +11,30 @@ use callring_apps::routing::{Peer, Route, Transfers, peers};
 use callring_proto::app::Method;
 use callring_runtime::config_reader::Validator;
 
-use super::farm::HASH;
+use super::keys;
+use super::keys::route::HASH;
 use super::raw_route::RawRoute;
 use super::routing::is_registered;
-
-/// The values of `auth`, each with whether the route's servers authenticate the sender.
-const AUTH: [(&str, bool); 2] = [("callring", false), ("server", true)];
 
 /// Sets the hashing, authentication and proxying in `route`. A route is proxied if its servers
 /// authenticate the sender, or if it matches a method other than INVITE and MESSAGE.
 pub(super) fn validate(check: &mut Validator, raw: &RawRoute, route: &mut Route, peers: &[Peer]) {
     route.hash_on = hash_key(check, raw, route);
-    route.server_authenticates = check.choice(raw.options.auth.as_ref(), &AUTH, false);
+    route.server_authenticates = keys::route::AUTH.value(check, raw);
 
     let methods = &route.matches.methods;
     let is_proxied = |method: &Method| !matches!(method, Method::Invite | Method::Message);
     route.is_proxy = route.server_authenticates || methods.iter().any(is_proxied);
 
     if route.is_proxy
-        && let Some(url) = &raw.url
+        && let Some(url) = keys::route::URL.given(raw)
     {
         let text = "a webhook routes only the INVITE and MESSAGE requests of known senders; \
                     remove `url`, or move the other methods and `auth` to a route without it";
         check.error(url, text);
     }
 
-    if let Some(auth) = &raw.options.auth
+    if let Some(auth) = keys::route::AUTH.given(raw)
         && route.server_authenticates
         && route.transfers == Transfers::Execute
     {
@@ -67,11 +65,10 @@ pub(super) fn warn_of_unreachable_phones(check: &mut Validator, raw: &RawRoute) 
 /// Returns the template of the key for `balance = "hash"`. An empty template selects the default
 /// key, and `None` means that the route does not hash.
 fn hash_key(check: &mut Validator, raw: &RawRoute, route: &Route) -> Option<String> {
-    let is_hashed = raw
-        .balance
-        .as_ref()
+    let is_hashed = keys::route::BALANCE
+        .given(raw)
         .is_some_and(|balance| balance.value == HASH);
-    let Some(given) = &raw.options.hash_on else {
+    let Some(given) = keys::route::HASH_ON.given(raw) else {
         return is_hashed.then(String::new);
     };
 
@@ -91,7 +88,7 @@ fn hash_key(check: &mut Validator, raw: &RawRoute, route: &Route) -> Option<Stri
 /// that register through this route.
 fn check_servers(check: &mut Validator, raw: &RawRoute, peers: &[Peer]) {
     let mut names = BTreeSet::new();
-    for target in &raw.to {
+    for target in keys::route::TO.given(raw) {
         if is_registered(&target.value) {
             let text = "a route with REGISTER or auth = \"server\" must lead to servers, not to \
                         registered users";
@@ -107,7 +104,7 @@ fn check_servers(check: &mut Validator, raw: &RawRoute, peers: &[Peer]) {
             continue;
         };
 
-        if raw.to.len() > 1 && peer.rules.options_interval.is_none() {
+        if keys::route::TO.given(raw).len() > 1 && peer.rules.options_interval.is_none() {
             let text = "the loss of this server is not noticed; set options_interval_s = 1 in its \
                         [[peer]]";
             check.warn(target, text);

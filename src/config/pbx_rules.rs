@@ -15,7 +15,8 @@ use callring_runtime::config_reader::{Sourced, Validator, networks};
 use callring_runtime::node::SipListener;
 use ipnet::IpNet;
 
-use super::raw_peer::{RawPbx, RawPeer};
+use super::keys;
+use super::raw_peer::RawPeer;
 
 /// The maximum number of entries of `permit` and of `keep_transport`. Each request is compared with
 /// all of them.
@@ -32,31 +33,30 @@ pub(super) fn validate(
         .iter()
         .any(|listener| listener.transport == Transport::Tls);
 
-    for (raw, peer) in raw_peers.iter().map(|raw| &raw.pbx).zip(peers) {
-        check_count(check, &raw.keep_transport);
-        if let Some(given) = raw.keep_transport.first()
+    for (raw, peer) in raw_peers.iter().zip(peers) {
+        check_count(check, keys::peer::KEEP_TRANSPORT.given(raw));
+        if let Some(given) = keys::peer::KEEP_TRANSPORT.given(raw).first()
             && has_tls
-            && raw.tls_server.is_none()
+            && keys::peer::TLS_SERVER.given(raw).is_none()
         {
             let text = "requests over TLS still reach the servers over UDP; set `tls_server`";
             check.warn(given, text);
         }
 
         peer.pbx_rules = PbxRules {
-            local_networks: raw
-                .local_networks
+            local_networks: keys::peer::LOCAL_NETWORKS
+                .given(raw)
                 .iter()
                 .flat_map(|given| network(check, given, &given.value))
                 .collect(),
             external_media: external_media(check, raw, peer),
-            keep_transport: raw
-                .keep_transport
+            keep_transport: keys::peer::KEEP_TRANSPORT
+                .given(raw)
                 .iter()
                 .map(|given| user_pattern(check, given, &given.value))
                 .collect(),
-            tls_server: raw
-                .tls_server
-                .as_ref()
+            tls_server: keys::peer::TLS_SERVER
+                .given(raw)
                 .and_then(|given| tls_server(check, given)),
         };
     }
@@ -118,21 +118,21 @@ fn network(check: &mut Validator, given: &Sourced<String>, text: &str) -> Vec<Ip
 
 /// Maps the IP address of each of a peer's servers to its `external_media_address`. A single entry
 /// applies to all servers.
-fn external_media(check: &mut Validator, raw: &RawPbx, peer: &Peer) -> BTreeMap<IpAddr, IpAddr> {
+fn external_media(check: &mut Validator, raw: &RawPeer, peer: &Peer) -> BTreeMap<IpAddr, IpAddr> {
     let servers = &peer.rules.addresses;
-    let entries = &raw.external_media_address;
+    let entries = keys::peer::EXTERNAL_MEDIA_ADDRESS.given(raw);
     let has_address_per_server =
         !servers.is_empty() && (entries.len() == 1 || entries.len() == servers.len());
 
     if let Some(given) = entries.first() {
-        if raw.local_networks.is_empty() {
+        if keys::peer::LOCAL_NETWORKS.given(raw).is_empty() {
             check.error(given, "this setting needs `local_networks`");
         } else if !has_address_per_server {
             let text = "list the servers' IP addresses in `address`, and give one external \
                         address for all, or one for each";
             check.error(given, text);
         }
-    } else if let Some(given) = raw.local_networks.first() {
+    } else if let Some(given) = keys::peer::LOCAL_NETWORKS.given(raw).first() {
         check.error(given, "this setting needs `external_media_address`");
     }
 

@@ -11,7 +11,6 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use callring_apps::media_commands::MediaProfile;
 use callring_apps::routing::template::with_sample_values;
 use callring_apps::routing::{Peer, Route, Transfers};
 use callring_proto::app::{PeerName, PeerRules};
@@ -21,47 +20,35 @@ use callring_proto::sip::dialog::udp_destination;
 use callring_proto::sip::resolve::{ResolveError, SupportedTransports};
 use callring_proto::sip::uri::Scheme;
 use callring_runtime::config_reader::address::is_host;
-use callring_runtime::config_reader::{Problem, Sourced, Validator, in_range, networks};
+use callring_runtime::config_reader::{Problem, Sourced, Validator, networks};
 use ipnet::IpNet;
 
-use super::keywords;
 use super::peer_credentials::registration;
 use super::raw_peer::RawPeer;
+use super::{keys, keywords};
 
 /// The longest peer name in characters. The name is part of a call's state, and so is replicated
 /// with every change of the call.
 const NAME_CHARS_MAX: usize = 64;
-/// The largest `max_calls`. A higher limit would protect nothing.
-const MAX_CALLS_MAX: u64 = 1_000_000;
-/// The largest `max_cps`.
-const MAX_CPS_MAX: u64 = 10_000;
-/// The largest `options_interval_s`: one hour.
-const OPTIONS_INTERVAL_S_MAX: u64 = 3_600;
-/// The largest `udp_max`, which is the largest UDP payload.
-const UDP_MAX_MAX: u64 = 65_507;
 /// The maximum number of addresses of one peer that are pinged with OPTIONS.
 pub(super) const ADDRESSES_MAX: usize = 32;
 /// The default SIP port (RFC 3261 19.1.2).
 const SIP_PORT: u16 = 5_060;
-/// The values of `media_profile`.
-const MEDIA_PROFILES: [(&str, Option<MediaProfile>); 3] = [
-    ("any", None),
-    ("rtp", Some(MediaProfile::Rtp)),
-    ("srtp", Some(MediaProfile::Srtp)),
-];
 
 /// Validates the peers, and rejects duplicate names.
-pub(super) fn validate_peers(raw_peers: &[RawPeer], problems: &mut Vec<Problem>) -> Vec<Peer> {
+pub(super) fn validate_peers(check: &mut Validator, raw_peers: &[RawPeer]) -> Vec<Peer> {
     let mut peers: Vec<Peer> = Vec::new();
     let mut names = HashSet::new();
     for raw in raw_peers {
-        let mut peer = validate_peer(raw, problems);
-        peer.rules.names.extend(outbound_proxy(raw, problems));
+        let mut peer = validate_peer(check, raw);
+        peer.rules
+            .names
+            .extend(outbound_proxy(raw, &mut check.problems));
 
         let is_duplicate = !names.insert(peer.rules.name.clone());
-        if is_duplicate && let Some(name) = &raw.name {
+        if is_duplicate && let Some(name) = keys::peer::NAME.given(raw) {
             let shown = name.value.escape_debug();
-            problems.push(name.problem(format!("duplicate peer name \"{shown}\"")));
+            check.error(name, format!("duplicate peer name \"{shown}\""));
         }
         peers.push(peer);
     }
@@ -78,22 +65,27 @@ pub(super) fn validate_options(
 ) {
     for (raw, peer) in raw_peers.iter().zip(peers) {
         peer.transfers = check.choice(
-            raw.transfers.as_ref(),
+            keys::peer::TRANSFERS.given(raw),
             &keywords::TRANSFERS,
             Transfers::Auto,
         );
 
-        if let Some(given) = &raw.media_profile {
-            peer.media_profile = check.choice(Some(given), &MEDIA_PROFILES, None);
+        if let Some(given) = keys::peer::MEDIA_PROFILE.given(raw) {
+            peer.media_profile = keys::peer::MEDIA_PROFILE.value(check, raw);
             if peer.media_profile.is_some() && !has_engines {
                 let text = "converting media needs a media server; add a [[media]] table";
                 check.error(given, text);
             }
         }
 
-        if let Some(given) = raw.advertise_refer.as_ref().filter(|given| !given.value) {
+        if let Some(given) = keys::peer::ADVERTISE_REFER
+            .given(raw)
+            .filter(|given| !given.value)
+        {
             peer.hides_refer = true;
-            if raw.sources.is_empty() && (raw.user.is_some() || raw.is_registered()) {
+            if keys::peer::SOURCES.given(raw).is_empty()
+                && (keys::peer::USER.given(raw).is_some() || keys::peer::REGISTERED.value(raw))
+            {
                 let text = "this setting needs `sources` if the peer has `user` or `registered`";
                 check.error(given, text);
             }
@@ -106,7 +98,7 @@ fn validate_sources(raw: &RawPeer, problems: &mut Vec<Problem>) -> (Vec<IpNet>, 
     let mut sources = Vec::new();
     let mut names = Vec::new();
 
-    for source in &raw.sources {
+    for source in keys::peer::SOURCES.given(raw) {
         let shown = source.value.escape_debug();
         let is_name = is_host(&source.value) && source.value.contains('.');
         match networks::parse(&source.value) {
@@ -131,21 +123,18 @@ fn validate_sources(raw: &RawPeer, problems: &mut Vec<Problem>) -> (Vec<IpNet>, 
     (sources, names)
 }
 
-fn validate_peer(raw: &RawPeer, problems: &mut Vec<Problem>) -> Peer {
-    let mut report = |text: &str| {
-        problems.push(Problem {
-            place: raw.place.clone(),
-            text: text.to_owned(),
-        });
-    };
-    if raw.name.is_none() {
-        report("`name` is missing, e.g. name = \"carrier\"");
+fn validate_peer(check: &mut Validator, raw: &RawPeer) -> Peer {
+    if keys::peer::NAME.given(raw).is_none() {
+        check.error(raw, "`name` is missing, e.g. name = \"carrier\"");
     }
-    if raw.sources.is_empty() && !raw.authenticates() {
-        report("`sources` is missing, e.g. sources = [\"192.0.2.0/24\"]");
+    if keys::peer::SOURCES.given(raw).is_empty() && !authenticates(raw) {
+        check.error(
+            raw,
+            "`sources` is missing, e.g. sources = [\"192.0.2.0/24\"]",
+        );
     }
 
-    let name = raw.name.as_ref();
+    let name = keys::peer::NAME.given(raw);
     let is_valid = |name: &str| {
         let length = name.chars().count();
         (1..=NAME_CHARS_MAX).contains(&length) && !name.contains(char::is_control)
@@ -154,25 +143,24 @@ fn validate_peer(raw: &RawPeer, problems: &mut Vec<Problem>) -> Peer {
         let text = format!(
             "invalid peer name; use 1 to {NAME_CHARS_MAX} characters, without control characters"
         );
-        problems.push(name.problem(text));
+        check.error(name, text);
     }
 
-    let (sources, mut names) = validate_sources(raw, problems);
+    let (sources, mut names) = validate_sources(raw, &mut check.problems);
     let mut addresses = Vec::new();
-    for given in &raw.address {
+    for given in keys::peer::ADDRESS.given(raw) {
         match parse_target(&given.value) {
             Ok(PeerTarget::Address(address)) => addresses.push(address),
             Ok(PeerTarget::Name(name)) => names.push(name),
-            Err(text) => problems.push(given.problem(text)),
+            Err(text) => check.error(given, text),
         }
     }
 
     let has_destination = !addresses.is_empty() || names.iter().any(|name| name.called);
     if !has_destination {
         // Without an `address`, a peer that callring registers with is called at its registrar.
-        let destination = raw
-            .register
-            .as_ref()
+        let destination = keys::peer::REGISTER
+            .given(raw)
             .map(|given| parse_target(&given.value));
         match destination.and_then(Result::ok) {
             Some(PeerTarget::Address(address)) => addresses.push(address),
@@ -181,41 +169,35 @@ fn validate_peer(raw: &RawPeer, problems: &mut Vec<Problem>) -> Peer {
         }
     }
 
-    let interval = in_range(
-        raw.options_interval_s
-            .as_ref()
-            .filter(|given| given.value != 0),
-        OPTIONS_INTERVAL_S_MAX,
-        problems,
-    );
+    let options_interval = options_interval(check, raw);
     let rules = PeerRules {
-        name: name.map(|name| name.value.clone()).unwrap_or_default(),
-        max_calls: in_range(raw.max_calls.as_ref(), MAX_CALLS_MAX, problems),
-        max_cps: in_range(raw.max_cps.as_ref(), MAX_CPS_MAX, problems),
+        name: keys::peer::NAME.value(raw),
+        max_calls: keys::peer::MAX_CALLS.value_if_given(check, raw),
+        max_cps: keys::peer::MAX_CPS.value_if_given(check, raw),
         addresses,
         names,
-        options_interval: interval.map(|seconds| Duration::from_secs(seconds.into())),
-        identity: value_of(raw.identity.as_ref()),
-        udp_max: in_range(raw.udp_max.as_ref(), UDP_MAX_MAX, problems),
-        single: raw.has_one_connector(problems),
-        register: registration(raw, problems),
+        options_interval,
+        identity: keys::peer::IDENTITY.value_if_given(raw),
+        udp_max: keys::peer::UDP_MAX.value_if_given(check, raw),
+        single: has_one_connector(check, raw),
+        register: registration(check, raw),
     };
 
     Peer {
         rules,
         sources,
-        tls_names: Sourced::values(&raw.tls_names),
-        user: value_of(raw.user.as_ref()),
-        registered: raw.is_registered(),
-        trusted: raw.trusted.as_ref().is_some_and(|trusted| trusted.value),
-        accept: Sourced::values(&raw.accept),
+        tls_names: Sourced::values(keys::peer::TLS_NAMES.given(raw)),
+        user: keys::peer::USER.value_if_given(raw),
+        registered: keys::peer::REGISTERED.value(raw),
+        trusted: keys::peer::TRUSTED.value(raw),
+        accept: Sourced::values(keys::peer::ACCEPT.given(raw)),
         ..Peer::default()
     }
 }
 
 /// Validates `outbound_proxy`, and returns it as the URI of a loose router.
 fn outbound_proxy(raw: &RawPeer, problems: &mut Vec<Problem>) -> Option<PeerName> {
-    let given = raw.outbound_proxy.as_ref()?;
+    let given = keys::peer::OUTBOUND_PROXY.given(raw)?;
     let target = match parse_target(&given.value) {
         Ok(_) if given.value.contains(['@', '?']) => {
             Err("a proxy's URI has no user and no headers, e.g. sip:proxy.example.com".to_owned())
@@ -234,8 +216,36 @@ fn outbound_proxy(raw: &RawPeer, problems: &mut Vec<Problem>) -> Option<PeerName
     Some(PeerName { uri, called: true })
 }
 
-fn value_of(given: Option<&Sourced<String>>) -> Option<String> {
-    given.map(|given| given.value.clone())
+/// Whether the peer is identified by a certificate, a password or a registration, so that it needs
+/// no `sources`.
+fn authenticates(raw: &RawPeer) -> bool {
+    !keys::peer::TLS_NAMES.given(raw).is_empty()
+        || keys::peer::USER.given(raw).is_some()
+        || keys::peer::REGISTERED.value(raw)
+}
+
+/// Validates `options_interval_s`, in which 0 disables the pings.
+fn options_interval(check: &mut Validator, raw: &RawPeer) -> Option<Duration> {
+    keys::peer::OPTIONS_INTERVAL_S
+        .given(raw)
+        .filter(|given| given.value != 0)?;
+    let seconds = keys::peer::OPTIONS_INTERVAL_S.value_if_given(check, raw);
+    seconds.map(Duration::from_secs)
+}
+
+/// Whether only one member connects to the peer (`connect = "one"`).
+fn has_one_connector(check: &mut Validator, raw: &RawPeer) -> bool {
+    let Some(connect) = keys::peer::CONNECT.given(raw) else {
+        return false;
+    };
+
+    if !matches!(connect.value.as_str(), "any" | "one") {
+        let shown = connect.value.escape_debug();
+        let text = format!("invalid value \"{shown}\"; expected \"any\" or \"one\"");
+        check.error(connect, text);
+    }
+
+    connect.value == "one"
 }
 
 /// An address or name at which a peer is called and pinged.
@@ -318,10 +328,10 @@ pub(super) fn find_addresses(
 
     let index = TargetIndex::new(&targets);
     for (raw, peer) in raw_peers.iter().zip(peers) {
-        if raw.address.is_empty() {
+        if keys::peer::ADDRESS.given(raw).is_empty() {
             index.add_to_peer(peer, &targets);
         }
-        if let Some(interval) = &raw.options_interval_s
+        if let Some(interval) = keys::peer::OPTIONS_INTERVAL_S.given(raw)
             && interval.value != 0
         {
             check_ping_addresses(interval, &peer.rules, problems);

@@ -8,15 +8,12 @@ use callring_proto::app::Login;
 use callring_proto::base::peer::Registration;
 use callring_proto::sip::Uri;
 use callring_runtime::config_reader::address::is_host;
-use callring_runtime::config_reader::{Problem, in_range};
+use callring_runtime::config_reader::{Problem, Validator};
 use callring_runtime::node::SipListener;
 use callring_runtime::pki::{self, PkiError};
 
+use super::keys;
 use super::raw_peer::RawPeer;
-
-/// The default expiry requested in an outbound REGISTER, in seconds.
-const REGISTER_S: u32 = 600;
-const REGISTER_S_MAX: u64 = 86_400;
 
 /// The digest credentials that callring presents to a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,7 +65,10 @@ pub(super) fn validate_identities(
     sip: &[SipListener],
     problems: &mut Vec<Problem>,
 ) {
-    for identity in raw_peers.iter().filter_map(|raw| raw.identity.as_ref()) {
+    for identity in raw_peers
+        .iter()
+        .filter_map(|raw| keys::peer::IDENTITY.given(raw))
+    {
         let shown = identity.value.escape_debug();
         let is_advertised = sip
             .iter()
@@ -102,7 +102,10 @@ pub(super) fn validate_tls_names(
     requests_certs: bool,
     problems: &mut Vec<Problem>,
 ) {
-    for name in raw_peers.iter().flat_map(|raw| &raw.tls_names) {
+    for name in raw_peers
+        .iter()
+        .flat_map(|raw| keys::peer::TLS_NAMES.given(raw))
+    {
         let shown = name.value.escape_debug();
         let host = name.value.strip_prefix("*.").unwrap_or(&name.value);
         if !is_host(host) || host.parse::<IpAddr>().is_ok() {
@@ -126,7 +129,10 @@ pub(super) fn validate_logins(
 ) -> Vec<PeerLogin> {
     let mut logins = Vec::new();
     for raw in raw_peers {
-        let (user, file) = match (&raw.login, &raw.password_file) {
+        let (user, file) = match (
+            keys::peer::LOGIN.given(raw),
+            keys::peer::PASSWORD_FILE.given(raw),
+        ) {
             (None, None) => continue,
             (Some(user), Some(file)) => (user, file),
             (Some(user), None) => {
@@ -144,9 +150,8 @@ pub(super) fn validate_logins(
         if let Err(error) = Login::new(&user.value, "") {
             problems.push(user.problem(error.to_string()));
         }
-        let peer = raw.name.as_ref().map(|name| name.value.clone());
         logins.push(PeerLogin {
-            peer: peer.unwrap_or_default(),
+            peer: keys::peer::NAME.value(raw),
             user: user.value.clone(),
             password_file: PathBuf::from(&file.value),
         });
@@ -156,13 +161,13 @@ pub(super) fn validate_logins(
 }
 
 /// Validates a peer's outbound registration, if it has one.
-pub(super) fn registration(raw: &RawPeer, problems: &mut Vec<Problem>) -> Option<Registration> {
-    let expires_s = in_range(raw.register_expires_s.as_ref(), REGISTER_S_MAX, problems);
-    let Some(given) = &raw.register else {
-        if let Some(given) = &raw.register_expires_s {
+pub(super) fn registration(check: &mut Validator, raw: &RawPeer) -> Option<Registration> {
+    let expires_s = keys::peer::REGISTER_EXPIRES_S.value(check, raw);
+    let Some(given) = keys::peer::REGISTER.given(raw) else {
+        if let Some(given) = keys::peer::REGISTER_EXPIRES_S.given(raw) {
             let text = "this setting has no effect without `register`, e.g. register = \
                         \"sip:acct@carrier.example\"";
-            problems.push(given.problem(text));
+            check.error(given, text);
         }
         return None;
     };
@@ -180,12 +185,12 @@ pub(super) fn registration(raw: &RawPeer, problems: &mut Vec<Problem>) -> Option
             "\"{shown}\" is not a valid address of record; expected a SIP URI with a user and no \
              password or parameters, e.g. sip:acct@carrier.example"
         );
-        problems.push(given.problem(text));
+        check.error(given, text);
     }
 
     Some(Registration {
         aor: given.value.clone(),
-        expires_s: expires_s.unwrap_or(REGISTER_S),
+        expires_s,
     })
 }
 

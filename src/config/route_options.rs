@@ -5,15 +5,12 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use callring_apps::routing::{FailoverPolicy, REGISTERED, Route, RoutingConfig, Transfers};
-use callring_runtime::config_reader::{Validator, in_range};
+use callring_runtime::config_reader::Validator;
 
 use super::app::AppKind;
 use super::raw_route::RawRoute;
 use super::routing::is_b2bua;
-use super::{keywords, pbx_route, pbx_rules};
-
-/// The largest `progress_timeout_s`, which equals the largest `ring_timeout_s`.
-const PROGRESS_TIMEOUT_S_MAX: u64 = 3_600;
+use super::{keys, keywords, pbx_route, pbx_rules};
 
 /// Parses a status code such as `503`, or a class such as `5xx`.
 fn parse_statuses(text: &str) -> Option<RangeInclusive<u16>> {
@@ -38,22 +35,24 @@ pub(super) fn validate(
     let reaches_phones = targets.any(|target| target == REGISTERED);
 
     for (raw, route) in raw_routes.iter().zip(&mut routing.routes) {
-        let keys = &raw.options;
         validate_failover(check, raw, route);
         route.transfers = check.choice(
-            keys.transfers.as_ref(),
+            keys::route::TRANSFERS.given(raw),
             &keywords::TRANSFERS,
             Transfers::Auto,
         );
-        route.is_emergency = keys.emergency.as_ref().is_some_and(|given| given.value);
-        route.permit = pbx_rules::permits(check, &keys.permit);
+        route.is_emergency = keys::route::EMERGENCY.value(raw);
+        route.permit = pbx_rules::permits(check, keys::route::PERMIT.given(raw));
 
         if is_b2bua(route, kind) {
             pbx_route::validate(check, raw, route, &routing.peers);
             if !reaches_phones {
                 pbx_route::warn_of_unreachable_phones(check, raw);
             }
-        } else if has_b2bua_options(route) || keys.auth.is_some() || keys.hash_on.is_some() {
+        } else if has_b2bua_options(route)
+            || keys::route::AUTH.given(raw).is_some()
+            || keys::route::HASH_ON.given(raw).is_some()
+        {
             let text = "only b2bua routes have `emergency`, `retry_on`, `retry_after_ringing`, \
                         `progress_timeout_s`, `transfers`, `permit`, `auth` and `hash_on`";
             check.problems.push(raw.problem(text));
@@ -72,10 +71,9 @@ fn has_b2bua_options(route: &Route) -> bool {
 
 /// Validates `retry_on`, `retry_after_ringing` and `progress_timeout_s` into `route`.
 fn validate_failover(check: &mut Validator, raw: &RawRoute, route: &mut Route) {
-    let keys = &raw.options;
     let failover = &mut route.failover;
 
-    if let Some(entries) = &keys.retry_on {
+    if let Some(entries) = &raw.retry_on {
         let mut ranges = Vec::new();
         for given in entries {
             match parse_statuses(&given.value) {
@@ -88,13 +86,15 @@ fn validate_failover(check: &mut Validator, raw: &RawRoute, route: &mut Route) {
         }
         failover.retry_on = Some(ranges);
     }
-    let retries = keys.retry_after_ringing.as_ref().map(|given| given.value);
+    let retries = keys::route::RETRY_AFTER_RINGING
+        .given(raw)
+        .map(|given| given.value);
     failover.stops_after_ringing = retries == Some(false);
     route.rings_again = retries == Some(true);
 
-    let given = keys.progress_timeout_s.as_ref();
-    let seconds = in_range(given, PROGRESS_TIMEOUT_S_MAX, &mut check.problems);
-    failover.progress_timeout = seconds.map(|seconds| Duration::from_secs(seconds.into()));
+    let given = keys::route::PROGRESS_TIMEOUT_S.given(raw);
+    let seconds = keys::route::PROGRESS_TIMEOUT_S.value_if_given(check, raw);
+    failover.progress_timeout = seconds.map(Duration::from_secs);
     if let Some(given) = given
         && failover.progress_timeout >= Some(route.ring_timeout)
     {

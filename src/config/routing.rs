@@ -23,23 +23,15 @@ use callring_apps::routing::{
 use callring_proto::app::Method;
 use callring_proto::cluster::policy::ReplicateFrom;
 use callring_proto::sip::{HeaderName, Uri};
-use callring_runtime::config_reader::{Problem, Sourced, in_range, pattern, url};
+use callring_runtime::config_reader::{Problem, Sourced, Validator, pattern, url};
 use callring_runtime::node::SipListener;
 
 use super::app::{AppConfig, AppKind};
-use super::keywords;
 use super::peer::{check_reachable, find_addresses, validate_peers};
 use super::raw_peer::RawPeer;
 use super::raw_route::{RawHeaders, RawMatch, RawRoute};
+use super::{keys, keywords};
 
-/// The largest `ring_timeout_s`: one hour, to allow for call queues.
-const RING_TIMEOUT_S_MAX: u64 = 3_600;
-/// The largest `url_timeout_ms`. Callers get no ringing while the webhook runs.
-const URL_TIMEOUT_MS_MAX: u64 = 30_000;
-/// The default `url_timeout_ms`.
-const URL_TIMEOUT_MS: u64 = 2_000;
-/// The largest value in a route's `weights`.
-const WEIGHT_MAX: u16 = 1_000;
 /// The longest `name` of a route, in characters.
 const NAME_CHARS_MAX: usize = 63;
 
@@ -56,20 +48,20 @@ pub(super) struct RouteDefaults<'a> {
 
 /// Validates the peers and routes.
 pub(super) fn validate(
+    check: &mut Validator,
     raw_peers: &[RawPeer],
     raw_routes: &[RawRoute],
     defaults: RouteDefaults<'_>,
-    problems: &mut Vec<Problem>,
 ) -> RoutingConfig {
-    let mut peers = validate_peers(raw_peers, problems);
+    let mut peers = validate_peers(check, raw_peers);
     let names: HashSet<&str> = peers.iter().map(|peer| peer.rules.name.as_str()).collect();
     let mut routes: Vec<Route> = raw_routes
         .iter()
-        .map(|raw| validate_route(raw, &names, defaults, problems))
+        .map(|raw| validate_route(check, raw, &names, defaults))
         .collect();
 
-    find_addresses(raw_peers, &mut peers, &routes, problems);
-    check_named_peers(raw_routes, &peers, problems);
+    find_addresses(raw_peers, &mut peers, &routes, &mut check.problems);
+    check_named_peers(raw_routes, &peers, &mut check.problems);
     pings::enable_where_needed(raw_peers, &mut peers, raw_routes, &routes);
     trunks::narrow_routes(raw_peers, &peers, raw_routes, &mut routes, defaults.app);
 
@@ -85,7 +77,7 @@ pub(super) fn validate(
 fn check_named_peers(raw_routes: &[RawRoute], peers: &[Peer], problems: &mut Vec<Problem>) {
     let by_name: HashMap<_, _> = peers.iter().map(|peer| (&*peer.rules.name, peer)).collect();
 
-    for target in raw_routes.iter().flat_map(|raw| &raw.to) {
+    for target in raw_routes.iter().flat_map(|raw| keys::route::TO.given(raw)) {
         let sample = with_sample_values(&target.value);
         let (_, Some(name)) = peers::split(&sample) else {
             continue;
@@ -105,16 +97,17 @@ fn check_named_peers(raw_routes: &[RawRoute], peers: &[Peer], problems: &mut Vec
 }
 
 fn validate_route(
+    check: &mut Validator,
     raw: &RawRoute,
     peers: &HashSet<&str>,
     defaults: RouteDefaults<'_>,
-    problems: &mut Vec<Problem>,
 ) -> Route {
-    let app = choice(raw.app.as_ref(), defaults.apps, problems);
+    let problems = &mut check.problems;
+    let app = choice(keys::route::APP.given(raw), defaults.apps, problems);
     let kind = app.unwrap_or(defaults.app);
 
     let overrides_app = kind != defaults.app;
-    let replicates_early = match choice(raw.when.as_ref(), &keywords::WHEN, problems) {
+    let replicates_early = match choice(keys::route::WHEN.given(raw), &keywords::WHEN, problems) {
         Some(when) => Some(when == ReplicateFrom::Early),
         // If the route names another application than the node's default, that application decides
         // when its calls are replicated. Only `answer` waits until a call is confirmed, because it
@@ -124,29 +117,29 @@ fn validate_route(
     };
 
     let matches = validate_match(&raw.matches, peers, kind, problems);
-    problems.extend(raw.name.as_ref().and_then(invalid_name));
+    problems.extend(keys::route::NAME.given(raw).and_then(invalid_name));
     problems.extend(invalid_templates(raw, &matches));
     problems.extend(invalid_calling_app(&raw.matches, defaults.apps));
-    let ring_timeout = in_range(raw.ring_timeout_s.as_ref(), RING_TIMEOUT_S_MAX, problems)
-        .map_or(Plan::DEFAULT_RING_TIMEOUT, |seconds| {
-            Duration::from_secs(seconds.into())
-        });
+    let ring_timeout = keys::route::RING_TIMEOUT_S
+        .value_if_given(check, raw)
+        .map_or(Plan::DEFAULT_RING_TIMEOUT, Duration::from_secs);
 
     // `farm` and `route_options` set the other fields, which depend on the peers.
     Route {
-        name: raw.name.as_ref().map(|name| name.value.clone()),
+        name: keys::route::NAME.value_if_given(raw),
         matches,
-        targets: Sourced::values(&raw.to),
+        targets: Sourced::values(keys::route::TO.given(raw)),
         ring_timeout,
-        weights: weights(raw, problems),
-        redirects: choice(raw.redirects.as_ref(), &keywords::REDIRECTS, problems)
-            .unwrap_or_default(),
-        header_policy: header_policy(raw, problems),
-        webhook: routing_webhook(raw, problems),
+        weights: weights(check, raw),
+        redirects: keys::route::REDIRECTS.value(check, raw),
+        header_policy: header_policy(raw, &mut check.problems),
+        webhook: routing_webhook(check, raw),
         app: app.map(AppKind::name),
         replicates_early,
-        placement: placement_rule(raw, problems),
-        has_direct_media: raw.media.iter().any(|media| media.value == "direct"),
+        placement: placement_rule(raw, &mut check.problems),
+        has_direct_media: keys::route::MEDIA
+            .given(raw)
+            .is_some_and(|media| media.value == "direct"),
         ..Route::default()
     }
 }
@@ -227,7 +220,7 @@ fn invalid_templates(raw: &RawRoute, matches: &Matches) -> Vec<Problem> {
     }
 
     let mut problems = Vec::new();
-    for given in &raw.to {
+    for given in keys::route::TO.given(raw) {
         let checked = matches
             .check_template(&given.value)
             .and_then(|()| check_target(&given.value));
@@ -235,7 +228,13 @@ fn invalid_templates(raw: &RawRoute, matches: &Matches) -> Vec<Problem> {
             problems.push(given.problem(text));
         }
     }
-    for given in [&raw.from, &raw.to_header].into_iter().flatten() {
+    for given in [
+        keys::route::FROM.given(raw),
+        keys::route::TO_HEADER.given(raw),
+    ]
+    .into_iter()
+    .flatten()
+    {
         if let Err(text) = matches.check_address(&given.value) {
             problems.push(given.problem(text));
         }
@@ -275,31 +274,19 @@ fn choice<T: Copy>(
     }
 }
 
-fn weights(raw: &RawRoute, problems: &mut Vec<Problem>) -> Vec<u16> {
-    let Some(first) = raw.weights.first() else {
-        return Vec::new();
-    };
-
-    let weights = raw.weights.len();
-    let targets = raw.to.len();
-    if weights != targets {
-        problems.push(first.problem(format!(
+fn weights(check: &mut Validator, raw: &RawRoute) -> Vec<u16> {
+    let given = keys::route::WEIGHTS.given(raw);
+    let (weights, targets) = (given.len(), keys::route::TO.given(raw).len());
+    if let Some(first) = given.first()
+        && weights != targets
+    {
+        let text = format!(
             "expected one weight per target, but `weights` has {weights} and `to` has {targets}"
-        )));
+        );
+        check.error(first, text);
     }
 
-    let mut valid = Vec::new();
-    for given in &raw.weights {
-        match u16::try_from(given.value) {
-            Ok(weight) if weight <= WEIGHT_MAX => valid.push(weight),
-            _ => problems.push(given.problem(format!(
-                "{} is out of range: 0 to {WEIGHT_MAX}",
-                given.value
-            ))),
-        }
-    }
-
-    valid
+    keys::route::WEIGHTS.value(check, raw)
 }
 
 /// Validates a route's `headers`, and adds its `from` and `to_header`.
@@ -336,10 +323,10 @@ fn header_policy(raw: &RawRoute, problems: &mut Vec<Problem>) -> HeaderPolicy {
         drop: Sourced::values(drop),
         add: added,
     };
-    if let Some(from) = &raw.from {
+    if let Some(from) = keys::route::FROM.given(raw) {
         policy.set_address(AddressField::From, &from.value);
     }
-    if let Some(to) = &raw.to_header {
+    if let Some(to) = keys::route::TO_HEADER.given(raw) {
         policy.set_address(AddressField::To, &to.value);
     }
 
@@ -366,10 +353,9 @@ fn is_token(name: &str) -> bool {
 }
 
 /// Validates `url` and `url_timeout_ms`, which let a webhook choose the targets of each call.
-fn routing_webhook(raw: &RawRoute, problems: &mut Vec<Problem>) -> Option<RouteWebhook> {
-    let millis = in_range(raw.url_timeout_ms.as_ref(), URL_TIMEOUT_MS_MAX, problems)
-        .map_or(URL_TIMEOUT_MS, u64::from);
-    let url = url(raw.url.as_ref(), problems)?;
+fn routing_webhook(check: &mut Validator, raw: &RawRoute) -> Option<RouteWebhook> {
+    let millis = keys::route::URL_TIMEOUT_MS.value(check, raw);
+    let url = url(keys::route::URL.given(raw), &mut check.problems)?;
     Some(RouteWebhook {
         url,
         timeout: Duration::from_millis(millis),
@@ -427,7 +413,9 @@ pub(super) fn missing_targets(raw_routes: &[RawRoute], app: &AppConfig) -> Vec<P
         .iter()
         .zip(&app.routing.routes)
         .filter(|(_, route)| is_b2bua(route, app.kind))
-        .filter(|(raw, _)| raw.to.is_empty() && raw.url.is_none())
+        .filter(|(raw, _)| {
+            keys::route::TO.given(raw).is_empty() && keys::route::URL.given(raw).is_none()
+        })
         .map(|(raw, _)| raw.problem("`to` is missing, e.g. to = [\"sip:ivr@192.0.2.10\"]"))
         .collect()
 }
@@ -443,7 +431,7 @@ pub(super) fn invalid_registered_targets(raw_routes: &[RawRoute], app: &AppConfi
     let has_pbx = has_pbx(&app.routing);
     let mut problems = Vec::new();
 
-    for target in raw_routes.iter().flat_map(|raw| &raw.to) {
+    for target in raw_routes.iter().flat_map(|raw| keys::route::TO.given(raw)) {
         // The target `registered`, without a user, also stands for the phones that have registered
         // at a PBX through callring. It needs no users then.
         let is_at_pbx = has_pbx && target.value == REGISTERED;
@@ -452,7 +440,10 @@ pub(super) fn invalid_registered_targets(raw_routes: &[RawRoute], app: &AppConfi
         }
 
         let Some(users) = &app.users else {
-            let text = if raw_routes.iter().any(|raw| raw.options.auth.is_some()) {
+            let text = if raw_routes
+                .iter()
+                .any(|raw| keys::route::AUTH.given(raw).is_some())
+            {
                 "no phone can register; add REGISTER to `method` of the route to the PBX"
             } else {
                 "the registrar is not enabled; set users = \"FILE\" or `url` in [registrar]"
@@ -507,13 +498,13 @@ pub(super) fn warnings(
 
 /// Warns of the keys that only `b2bua` uses, in a route that leads to another application.
 fn warn_of_ignored_keys(raw: &RawRoute, app_name: &str, warnings: &mut Vec<Problem>) {
-    let keys = [
-        ("to", raw.to.first()),
-        ("from", raw.from.as_ref()),
-        ("to_header", raw.to_header.as_ref()),
+    let ignored = [
+        ("to", keys::route::TO.given(raw).first()),
+        ("from", keys::route::FROM.given(raw)),
+        ("to_header", keys::route::TO_HEADER.given(raw)),
     ];
 
-    for (key, given) in keys {
+    for (key, given) in ignored {
         if let Some(given) = given {
             warnings.push(given.problem(format!(
                 "`{app_name}` handles this route and ignores `{key}`; remove `{key}`, or set \
@@ -537,8 +528,8 @@ fn warn_of_missing_listeners(
 
     if route.matches.methods.contains(&Method::Register)
         && !listens("udp")
-        && let Some(target) = raw
-            .to
+        && let Some(target) = keys::route::TO
+            .given(raw)
             .iter()
             .find(|target| !target.value.contains(";transport="))
     {
@@ -547,8 +538,8 @@ fn warn_of_missing_listeners(
 
     for name in ["tcp", "tls"].into_iter().filter(|name| !listens(name)) {
         let parameter = format!(";transport={name}");
-        let target = raw
-            .to
+        let target = keys::route::TO
+            .given(raw)
             .iter()
             .find(|target| target.value.to_ascii_lowercase().contains(&parameter));
         if let Some(target) = target {
@@ -583,9 +574,8 @@ pub(super) fn check_b2bua(app: &AppConfig, exposed: Option<&str>) -> Option<Stri
 
 /// Validates a route's `label` and `affinity`.
 fn placement_rule(route: &RawRoute, problems: &mut Vec<Problem>) -> PlacementRule {
-    let is_set = |given: &&Sourced<String>| !given.value.is_empty();
-    let label = route.label.as_ref().filter(is_set);
-    let affinity = route.affinity.as_ref().filter(is_set);
+    let label = keys::route::LABEL.non_empty(route);
+    let affinity = keys::route::AFFINITY.non_empty(route);
 
     if let Some(given) = affinity.filter(|given| !is_token(&given.value)) {
         problems.push(given.problem("expected a header name, e.g. From, To or X-Conference"));

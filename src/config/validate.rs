@@ -64,7 +64,7 @@ pub(super) fn validate(
     let peer_names: Vec<&str> = raw
         .peers
         .iter()
-        .filter_map(|peer| peer.name.as_ref())
+        .filter_map(|peer| keys::peer::NAME.given(peer))
         .map(|name| name.value.as_str())
         .collect();
     let has_pki = cluster::PKI.given(raw).is_some();

@@ -9,7 +9,9 @@ pub(super) mod app;
 pub(super) mod cluster;
 pub(super) mod limits;
 pub(super) mod node;
+pub(super) mod peer;
 pub(super) mod replication;
+pub(super) mod route;
 pub(super) mod sip;
 
 use callring_media::engine;
@@ -53,15 +55,13 @@ pub(super) const TABLES: &[Table] = &[
     Table::new("app.NAME.number").keys(&[callring_webhooks::config::NUMBER_KEYS]),
     Table::new("registrar").keys(&[registrar::config::KEYS]),
     Table::new("peer")
+        .keys(&[peer::KEYS])
         .reload(Reload::Rule)
-        .sharing(|key| match key {
-            "password_file" => Sharing::Local,
-            "identity" => Sharing::Address,
-            _ => Sharing::Value,
-        }),
+        .shared(),
     Table::new("route")
+        .keys(&[route::KEYS])
         .reload(Reload::Rule)
-        .sharing(|_| Sharing::Value),
+        .shared(),
     Table::new("task").keys(&[periodic::KEYS]),
     Table::new("media").keys(&[engine::config::KEYS]),
 ];
@@ -75,8 +75,9 @@ pub(super) struct Table {
     pub(super) effective: fn(&str, Value, &Config) -> Option<Value>,
     /// The reload rule of the settings that are not in `keys`.
     reload: Reload,
-    /// The sharing of the settings that are not in `keys`, by their name.
-    sharing: fn(&str) -> Sharing,
+    /// The sharing of the settings that are not in `keys`, which a member of a later release may
+    /// list.
+    sharing: Sharing,
 }
 
 impl Table {
@@ -87,7 +88,7 @@ impl Table {
             keys: &[],
             effective: |_, value, _| Some(value),
             reload: Reload::Restart,
-            sharing: |_| Sharing::Local,
+            sharing: Sharing::Local,
         }
     }
 
@@ -103,8 +104,11 @@ impl Table {
         Self { reload, ..self }
     }
 
-    const fn sharing(self, sharing: fn(&str) -> Sharing) -> Self {
-        Self { sharing, ..self }
+    const fn shared(self) -> Self {
+        Self {
+            sharing: Sharing::Value,
+            ..self
+        }
     }
 
     pub(super) fn declared_keys(&self) -> impl Iterator<Item = &'static Key> {
@@ -151,5 +155,5 @@ pub(super) fn sharing(setting: &Setting) -> Sharing {
 
     let table = &TABLES[index];
     let key = table.key(&setting.key);
-    key.map_or_else(|| (table.sharing)(&setting.key), |key| key.sharing)
+    key.map_or(table.sharing, |key| key.sharing)
 }

@@ -8,6 +8,7 @@ use callring_apps::routing::template::with_sample_values;
 use callring_apps::routing::{Peer, Route};
 use callring_proto::app::Method;
 
+use crate::config::keys;
 use crate::config::peer::ADDRESSES_MAX;
 use crate::config::raw_peer::RawPeer;
 use crate::config::raw_route::RawRoute;
@@ -23,9 +24,13 @@ pub(super) fn enable_where_needed(
     routes: &[Route],
 ) {
     let needs_pings = |(raw, route): &(&RawRoute, &Route)| {
-        let redials = raw.on_lost.iter().any(|given| given.value == "redial");
+        let redials = keys::route::ON_LOST
+            .given(raw)
+            .is_some_and(|given| given.value == "redial");
         let is_pbx = route.matches.methods.contains(&Method::Register)
-            || raw.options.auth.iter().any(|given| given.value == "server");
+            || keys::route::AUTH
+                .given(raw)
+                .is_some_and(|given| given.value == "server");
         redials || (is_pbx && route.targets.len() > 1)
     };
     let names: HashSet<String> = std::iter::zip(raw_routes, routes)
@@ -38,7 +43,11 @@ pub(super) fn enable_where_needed(
     for (raw, Peer { rules, .. }) in raw_peers.iter().zip(peers) {
         let has_address = !rules.addresses.is_empty() || rules.names.iter().any(|name| name.called);
         let fits = rules.addresses.len() + rules.names.len() <= ADDRESSES_MAX;
-        if raw.options_interval_s.is_none() && names.contains(&rules.name) && has_address && fits {
+        if keys::peer::OPTIONS_INTERVAL_S.given(raw).is_none()
+            && names.contains(&rules.name)
+            && has_address
+            && fits
+        {
             rules.options_interval = Some(INTERVAL);
         }
     }

@@ -12,6 +12,7 @@ use callring_proto::app::Method;
 
 use super::{is_b2bua, is_registered};
 use crate::config::app::AppKind;
+use crate::config::keys;
 use crate::config::raw_peer::RawPeer;
 use crate::config::raw_route::RawRoute;
 
@@ -23,9 +24,11 @@ pub(super) fn narrow_routes(
     routes: &mut [Route],
     kind: AppKind,
 ) {
-    let with_login = raw_peers.iter().filter(|peer| peer.login.is_some());
+    let with_login = raw_peers
+        .iter()
+        .filter(|peer| keys::peer::LOGIN.given(peer).is_some());
     let with_login: HashSet<&str> = with_login
-        .filter_map(|peer| Some(peer.name.as_ref()?.value.as_str()))
+        .filter_map(|peer| Some(keys::peer::NAME.given(peer)?.value.as_str()))
         .collect();
 
     let mut trunks = with_login.clone();
@@ -41,10 +44,8 @@ pub(super) fn narrow_routes(
     };
     for (raw, route) in raw_routes.iter().zip(routes) {
         // The servers of such a route check the rights of its senders themselves.
-        if raw
-            .options
-            .auth
-            .as_ref()
+        if keys::route::AUTH
+            .given(raw)
             .is_some_and(|auth| auth.value == "server")
         {
             continue;
@@ -63,7 +64,7 @@ pub(super) fn narrow_routes(
         // A MESSAGE is proxied, so it keeps the From that its sender has chosen, and its Via.
         let needs_own_identity = |target: &String| {
             let has_login = peer_of(target).is_some_and(|peer| with_login.contains(peer));
-            has_login || (raw.from.is_some() && !is_registered(target))
+            has_login || (keys::route::FROM.given(raw).is_some() && !is_registered(target))
         };
         if raw.matches.methods.is_empty() && route.targets.iter().any(needs_own_identity) {
             route

@@ -12,6 +12,7 @@ use crate::util::Dscp;
 #[derive(Clone, Debug)]
 pub enum GivenValue {
     Number(Sourced<u64>),
+    Numbers(Vec<Sourced<u64>>),
     Text(Sourced<String>),
     Texts(Vec<Sourced<String>>),
     Boolean(Sourced<bool>),
@@ -24,6 +25,7 @@ impl GivenValue {
     fn place(&self) -> Option<&Place> {
         match self {
             Self::Number(given) => Some(&given.place),
+            Self::Numbers(given) => given.first().map(|first| &first.place),
             Self::Text(given) => Some(&given.place),
             Self::Texts(given) => given.first().map(|first| &first.place),
             Self::Boolean(given) => Some(&given.place),
@@ -35,6 +37,7 @@ impl GivenValue {
     fn to_json(&self) -> Value {
         match self {
             Self::Number(given) => json!(given.value),
+            Self::Numbers(given) => json!(Sourced::values(given)),
             Self::Text(given) => json!(given.value),
             Self::Texts(given) => json!(Sourced::values(given)),
             Self::Boolean(given) => json!(given.value),

@@ -149,6 +149,48 @@ impl Key<Number<NoDefault>> {
     }
 }
 
+/// A list of integers, each in a range. It is empty by default.
+pub struct Numbers {
+    range: RangeInclusive<u64>,
+}
+
+impl Kind for Numbers {
+    fn read(&self, table: &mut Section<'_, '_>, name: &'static str) -> Option<GivenValue> {
+        Some(GivenValue::Numbers(table.numbers(name)))
+    }
+
+    fn default(&self) -> Value {
+        json!([])
+    }
+
+    fn range(&self) -> Option<&RangeInclusive<u64>> {
+        Some(&self.range)
+    }
+}
+
+impl Key<Numbers> {
+    pub const fn numbers(name: &'static str, range: RangeInclusive<u64>) -> Self {
+        Self::new(name, Numbers { range })
+    }
+
+    pub fn given<'a>(&self, values: &'a impl AsRef<GivenValues>) -> &'a [Sourced<u64>] {
+        match values.as_ref().get(self) {
+            Some(GivenValue::Numbers(given)) => given,
+            _ => &[],
+        }
+    }
+
+    pub fn value<T: TryFrom<u64>>(
+        &self,
+        check: &mut Validator,
+        values: &impl AsRef<GivenValues>,
+    ) -> Vec<T> {
+        let (min, max) = self.kind.range.clone().into_inner();
+        let validate = |given| check.number(Some(given), min, max, min);
+        self.given(values).iter().map(validate).collect()
+    }
+}
+
 /// A string, which the code that uses it validates.
 pub struct Text {
     default: Option<&'static str>,

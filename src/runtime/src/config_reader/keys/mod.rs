@@ -15,7 +15,8 @@ use serde_json::Value;
 
 pub use self::given::{GivenValue, GivenValues};
 pub use self::kinds::{
-    Boolean, Choice, CodePoint, Custom, Json, Kind, NoDefault, Number, NumberDefault, Text, Texts,
+    Boolean, Choice, CodePoint, Custom, Json, Kind, NoDefault, Number, NumberDefault, Numbers,
+    Text, Texts,
 };
 pub use crate::declare_keys;
 
