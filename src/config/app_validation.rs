@@ -154,7 +154,7 @@ fn validate_peer_listeners(check: &mut Validator, raw: &RawConfig, sip: &[SipLis
     let requests_certs = raw
         .listeners
         .iter()
-        .any(|listener| listener.clients.is_some());
+        .any(|listener| keys::listener::CLIENTS.given(listener).is_some());
     peer_credentials::validate_tls_names(&raw.peers, requests_certs, &mut check.problems);
 }
 

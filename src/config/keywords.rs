@@ -1,6 +1,7 @@
 //! Converts between the configuration's keywords and the enum values that they stand for.
 
 use callring_apps::routing::Transfers;
+use callring_proto::base::quota::SourcePinning;
 use callring_proto::cluster::policy::ReplicateFrom;
 use callring_runtime::node::Scope;
 
@@ -19,6 +20,11 @@ pub(super) const WHEN: [(&str, ReplicateFrom); 2] = [
 /// `transfers` of a route or a peer: whether they are executed.
 pub(super) const TRANSFERS: [(&str, Transfers); 2] =
     [("pass", Transfers::Pass), ("execute", Transfers::Execute)];
+/// `pin` of a listener or a peer.
+pub(super) const PIN: [(&str, SourcePinning); 2] = [
+    ("source", SourcePinning::Source),
+    ("none", SourcePinning::None),
+];
 
 pub(super) const fn when(when: ReplicateFrom) -> &'static str {
     match when {

@@ -7,7 +7,8 @@ use std::time::Duration;
 use callring_proto::base::quota::{Quotas, SourcePinning};
 use callring_runtime::config_reader::{Sourced, Validator};
 
-use super::keys::{limits, peer};
+use super::keys::{limits, listener, peer};
+use super::keywords;
 use super::raw::RawConfig;
 
 pub(super) fn quotas(check: &mut Validator, raw: &RawConfig) -> Quotas {
@@ -31,8 +32,8 @@ pub(super) fn quotas(check: &mut Validator, raw: &RawConfig) -> Quotas {
         quotas.scanners.push(name.value.to_ascii_lowercase());
     }
 
-    for (index, listener) in raw.listeners.iter().enumerate() {
-        if pin(check, listener.pin.as_ref()) == Some(SourcePinning::None) {
+    for (index, raw_listener) in raw.listeners.iter().enumerate() {
+        if listener::PIN.value(check, raw_listener) == SourcePinning::None {
             quotas.unpinned.push(index);
         }
     }
@@ -47,9 +48,5 @@ pub(super) fn quotas(check: &mut Validator, raw: &RawConfig) -> Quotas {
 }
 
 fn pin(check: &mut Validator, given: Option<&Sourced<String>>) -> Option<SourcePinning> {
-    let choices = [
-        ("source", SourcePinning::Source),
-        ("none", SourcePinning::None),
-    ];
-    Some(check.choice(Some(given?), &choices, SourcePinning::Source))
+    Some(check.choice(Some(given?), &keywords::PIN, SourcePinning::Source))
 }

@@ -25,27 +25,22 @@ use crate::{cdr, trace};
 /// A `[[sip.listener]]`, or one `--sip`.
 #[derive(Clone, Debug)]
 pub(crate) struct RawListener {
+    /// The value of `listen`, which a variable or a flag may give too.
     pub(crate) listen: Sourced<String>,
-    pub(crate) advertise: Option<Sourced<String>>,
-    pub(crate) scope: Option<Sourced<String>>,
-    pub(crate) pin: Option<Sourced<String>>,
-    pub(crate) origins: Vec<Sourced<String>>,
-    pub(crate) clients: Option<Sourced<String>>,
-    pub(crate) proxies: Vec<Sourced<String>>,
+    given: GivenValues,
+}
+
+impl AsRef<GivenValues> for RawListener {
+    fn as_ref(&self) -> &GivenValues {
+        &self.given
+    }
 }
 
 impl RawListener {
     /// Returns a listener that has no other key than `listen`.
-    const fn at(listen: Sourced<String>) -> Self {
-        Self {
-            listen,
-            advertise: None,
-            scope: None,
-            pin: None,
-            origins: Vec::new(),
-            clients: None,
-            proxies: Vec::new(),
-        }
+    fn at(listen: Sourced<String>) -> Self {
+        let given = GivenValues::default();
+        Self { listen, given }
     }
 }
 
@@ -160,27 +155,13 @@ impl RawConfig {
         app.finish();
     }
 
-    fn read_listener(&mut self, document: &Document<'_>, mut listener: Section<'_, '_>) {
+    fn read_listener(&mut self, document: &Document<'_>, listener: Section<'_, '_>) {
         let place = listener.place();
-        let listen = listener.string("listen");
-        let advertise = listener.string("advertise");
-        let scope = listener.string("scope");
-        let pin = listener.string("pin");
-        let origins = listener.strings("origins");
-        let clients = listener.string("clients");
-        let proxies = listener.strings("proxies");
-        listener.finish();
+        let mut given = GivenValues::default();
+        given.read_table(keys::listener::KEYS, Some(listener));
 
-        match listen {
-            Some(listen) => self.listeners.push(RawListener {
-                listen,
-                advertise,
-                scope,
-                pin,
-                origins,
-                clients,
-                proxies,
-            }),
+        match keys::listener::LISTEN.given(&given).cloned() {
+            Some(listen) => self.listeners.push(RawListener { listen, given }),
             None => document.report(Problem {
                 place,
                 text: "`listen` is missing, e.g. listen = \"udp://10.0.0.1:5060\"".into(),

@@ -6,12 +6,13 @@
 //! detection of changes in a reload. Only the last of these sees the secrets.
 
 use callring_proto::base::sort::DynSort as _;
+use callring_runtime::config_reader::keys::Key;
 use callring_runtime::config_reader::toml_reader::WrittenKey;
 use callring_runtime::config_reader::{Place, Setting};
 use callring_webhooks::config::{APP_KEYS, RawRemote};
 use serde_json::{Value, json};
 
-use super::keys::{self, REMOTE_APP, TABLES};
+use super::keys::{self, LISTENER, REMOTE_APP, TABLES};
 use super::raw::RawConfig;
 use super::{Config, keywords};
 
@@ -38,7 +39,11 @@ pub(super) fn list(
     written: Vec<WrittenKey>,
 ) -> Vec<Setting> {
     let mut list = SettingList::default();
-    for table in TABLES.iter().filter(|table| table.name != REMOTE_APP) {
+    // The listeners and the remote applications are listed one by one, below.
+    for table in TABLES
+        .iter()
+        .filter(|table| ![LISTENER, REMOTE_APP].contains(&table.name))
+    {
         list.begin_table(table.name, None);
         for key in table.declared_keys().filter(|key| key.is_listed) {
             let (value, place) = raw.given.or_default(key);
@@ -122,7 +127,7 @@ impl SettingList {
     fn add_written(&mut self, file: &str, written: WrittenKey) {
         let is_listed = match written.item {
             // `list_listeners` has listed every key of the listeners.
-            Some(_) => written.table == "sip.listener",
+            Some(_) => written.table == LISTENER,
             None => self.contains(&written.table, &written.key),
         };
         if !is_listed {
@@ -153,7 +158,7 @@ fn list_remote_defaults(list: &mut SettingList, remote: &RawRemote) {
 
 fn list_listeners(list: &mut SettingList, raw: &RawConfig, config: &Config) {
     for (item, listener) in config.sip.iter().enumerate() {
-        list.begin_table("sip.listener", Some(item));
+        list.begin_table(LISTENER, Some(item));
         let written = raw.listeners.get(item);
         let listen_place = written.map(|written| &written.listen.place);
         let transport = listener.transport.uri_name();
@@ -163,28 +168,28 @@ fn list_listeners(list: &mut SettingList, raw: &RawConfig, config: &Config) {
 
         // `advertise` may also be part of the listener's URL.
         let advertise_place = written
-            .and_then(|written| written.advertise.as_ref())
+            .and_then(|written| keys::listener::ADVERTISE.given(written))
             .map(|given| &given.place)
             .or(listener.advertise.as_ref().and(listen_place));
         list.add("advertise", json!(listener.advertise), advertise_place);
 
         let scope_place = written
-            .and_then(|written| written.scope.as_ref())
+            .and_then(|written| keys::listener::SCOPE.given(written))
             .map(|given| &given.place);
         list.add("scope", json!(keywords::scope(listener.scope)), scope_place);
 
         let Some(written) = written else {
             continue;
         };
-        for (key, entries) in [("origins", &written.origins), ("proxies", &written.proxies)] {
-            if let Some(first) = entries.first() {
-                let values: Vec<&str> = entries.iter().map(|entry| entry.value.as_str()).collect();
-                list.add(key, json!(values), Some(&first.place));
-            }
-        }
-        for (key, given) in [("clients", &written.clients), ("pin", &written.pin)] {
-            if let Some(given) = given {
-                list.add(key, json!(given.value), Some(&given.place));
+        let listed_if_given: [&Key; 4] = [
+            &keys::listener::ORIGINS,
+            &keys::listener::PROXIES,
+            &keys::listener::CLIENTS,
+            &keys::listener::PIN,
+        ];
+        for key in listed_if_given {
+            if let (value, place @ Some(_)) = written.as_ref().or_default(key) {
+                list.add(key.name, value, place);
             }
         }
     }

@@ -15,7 +15,7 @@ use callring_proto::cluster::policy::{AckPolicy, AlonePolicy, ReplicateFrom, Rep
 use callring_proto::cluster::view::Role;
 use callring_runtime::config_reader::address::{advertised, host_port, is_dns_label, listener};
 use callring_runtime::config_reader::{NOT_YET, Place, Problem, Problems, Sourced, Validator};
-use callring_runtime::node::{Scope, SipLimits, SipListener};
+use callring_runtime::node::{SipLimits, SipListener};
 use callring_runtime::store;
 use callring_webhooks::http_client_config::HttpConfig;
 
@@ -68,12 +68,7 @@ pub(super) fn validate(
         .map(|name| name.value.as_str())
         .collect();
     let has_pki = cluster::PKI.given(raw).is_some();
-    let clients = |listener: &RawListener| {
-        listener
-            .clients
-            .as_ref()
-            .map(|given| PathBuf::from(&given.value))
-    };
+    let clients = |listener: &RawListener| keys::listener::CLIENTS.path(listener);
     let (certificates, certificate_keys) = raw
         .certificates
         .iter()
@@ -253,12 +248,15 @@ fn sip_listener(check: &mut Validator, raw: &RawListener) -> Option<SipListener>
         }
     };
 
-    let scopes = [("node", Scope::Node), ("cluster", Scope::Cluster)];
-    let scope = check.choice(raw.scope.as_ref(), &scopes, Scope::Node);
-    let advertise = advertised_address(check, raw.advertise.as_ref(), parsed.advertise);
+    let scope = keys::listener::SCOPE.value(check, raw);
+    let advertise = advertised_address(
+        check,
+        keys::listener::ADVERTISE.given(raw),
+        parsed.advertise,
+    );
 
     // An invalid `advertise` already has its own error.
-    let lacks_advertise = advertise.is_none() && raw.advertise.is_none();
+    let lacks_advertise = advertise.is_none() && keys::listener::ADVERTISE.given(raw).is_none();
     if parsed.listen.ip().is_unspecified() && lacks_advertise {
         let text = format!(
             "{} is a wildcard address, so the listener needs an address to advertise in \
@@ -271,22 +269,34 @@ fn sip_listener(check: &mut Validator, raw: &RawListener) -> Option<SipListener>
         check.error(&raw.listen, text);
     }
 
-    let origins = raw
-        .origins
+    let origins = keys::listener::ORIGINS
+        .given(raw)
         .iter()
         .filter_map(|given| origin(check, given))
         .collect();
-    let proxies = raw
-        .proxies
+    let proxies = keys::listener::PROXIES
+        .given(raw)
         .iter()
         .filter_map(|given| ip_address(check, given))
         .collect();
 
     let transport = parsed.transport;
     for (given, key, applies) in [
-        (raw.origins.first(), "origins", transport.is_web()),
-        (raw.clients.as_ref(), "clients", transport.is_secure()),
-        (raw.proxies.first(), "proxies", transport.is_stream()),
+        (
+            keys::listener::ORIGINS.given(raw).first(),
+            "origins",
+            transport.is_web(),
+        ),
+        (
+            keys::listener::CLIENTS.given(raw),
+            "clients",
+            transport.is_secure(),
+        ),
+        (
+            keys::listener::PROXIES.given(raw).first(),
+            "proxies",
+            transport.is_stream(),
+        ),
     ] {
         if !applies && let Some(given) = given {
             let text = format!(

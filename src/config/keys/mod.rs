@@ -1,13 +1,13 @@
 //! The list of all tables, and the keys of those that belong to no single feature.
 //!
-//! [`callring_runtime::config_reader::keys`] explains how to add a setting. For a table without
-//! declared keys, [`TABLES`] states how a reload and the other members treat its settings.
+//! [`callring_runtime::config_reader::keys`] explains how to add a setting.
 
 pub(super) mod admin;
 pub(super) mod api;
 pub(super) mod app;
 pub(super) mod cluster;
 pub(super) mod limits;
+pub(super) mod listener;
 pub(super) mod node;
 pub(super) mod peer;
 pub(super) mod replication;
@@ -26,12 +26,15 @@ use crate::{cdr, registrar, trace};
 
 /// Stands for every `[app.NAME]`.
 pub(super) const REMOTE_APP: &str = "app.NAME";
+pub(super) const LISTENER: &str = "sip.listener";
 
 /// All tables, in the order of `callring config show`.
 pub(super) const TABLES: &[Table] = &[
     Table::new("node").keys(&[node::KEYS]),
     Table::new("sip").keys(&[sip::KEYS]),
-    Table::new("sip.listener").reload(Reload::RestartWithRules),
+    Table::new(LISTENER)
+        .keys(&[listener::KEYS])
+        .reload(Reload::RestartWithRules),
     Table::new("cluster")
         .keys(&[cluster::KEYS])
         .effective(cluster::effective),

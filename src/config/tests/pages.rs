@@ -18,7 +18,12 @@ const MARKER: &str = "<!-- Generated from deploy/callring.toml. Do not edit belo
 const TABLE_HEAD: &str = "| Setting | Example | Description |\n|---|---|---|\n";
 const MAX_COLUMNS: usize = 100;
 /// The declared keys that the example enables, each with its table.
-const ENABLED: [(&str, &str); 3] = [("node", "name"), ("cluster", "seeds"), ("cluster", "pki")];
+const ENABLED: [(&str, &str); 4] = [
+    ("node", "name"),
+    ("sip.listener", "listen"),
+    ("cluster", "seeds"),
+    ("cluster", "pki"),
+];
 
 /// Renders the example as Markdown: a section for each table and a row for each setting.
 ///
