@@ -145,6 +145,8 @@ pub fn differing_settings<'a>(
 
 #[cfg(test)]
 mod tests {
+    use std::mem::discriminant;
+
     use super::*;
     use crate::config::tests::load_file;
     use crate::config::{Config, Env, Flags};
@@ -208,6 +210,34 @@ mod tests {
             let compare = |scope| differing_with_hash(&file(first, scope), &file(second, scope));
             assert_eq!(compare("node"), [""; 0]);
             assert_eq!(compare("cluster"), ["peer[0].identity"]);
+        }
+    }
+
+    /// A member that compared other keys would differ from one of 0.1.2 with the same file.
+    #[test]
+    fn tables_share_the_same_keys_as_release_0_1_2() {
+        for table in keys::TABLES {
+            for key in table.declared_keys() {
+                let expected = match (table.name, key.name) {
+                    (
+                        keys::REMOTE_APP,
+                        "timeout_ms" | "patience_s" | "legless_s" | "fallback" | "hold" | "dial_to"
+                        | "refer_from" | "cut_prompts" | "account_sid",
+                    ) => Sharing::Value,
+                    (
+                        keys::REMOTE_APP,
+                        "recordings" | "storage" | "twiml_url" | "stream" | "conference",
+                    ) => Sharing::Presence,
+                    (keys::REMOTE_APP | keys::LISTENER, _) | ("peer", "password_file") => {
+                        Sharing::Local
+                    }
+                    ("peer", "identity") => Sharing::Address,
+                    ("peer" | "route", _) => Sharing::Value,
+                    _ => continue,
+                };
+                let is_same = discriminant(&key.sharing) == discriminant(&expected);
+                assert!(is_same, "{}.{}", table.name, key.name);
+            }
         }
     }
 
