@@ -130,16 +130,24 @@ async def rotation(site, rate=4):
     await site.meet()
 
 
-async def upgrade(site):
-    """Replaces the last release with this build, node by node."""
+async def upgrade(site, kills=False):
+    """Replaces the last release with this build, node by node. With `kills`, a node of each version
+    is killed while the cluster has both."""
     site.binary, now = site.released(), site.binary
     site.tables = f'[[peer]]\nname = "pbx"\nsources = ["{HERE}"]\n'
     await site.cluster(["alice"], virtual=False)
     traffic, site.binary = await Traffic().begin(site, 200), now
-    for one in site.nodes:
+    first, second, third = site.nodes
+    steps = [(first, False), (second, False), (third, False)]
+    if kills:
+        steps[1:2] = [(second, True), (first, True)]
+    for one, is_killed in steps:
         await asyncio.sleep(5)
         one.leaves = True
-        await one.leave()
+        if is_killed:
+            one.kill()
+        else:
+            await one.leave()
         one.start()
         await site.meet()
         one.leaves = False
@@ -148,3 +156,4 @@ async def upgrade(site):
 
 SCENES = {"join-tokens": tokens, "join-rotation": rotation, "full-join-rotation": partial(rotation, rate=200)}
 SCENES["full-join-upgrade"] = upgrade
+SCENES["full-join-upgrade-kills"] = partial(upgrade, kills=True)
