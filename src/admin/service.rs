@@ -561,8 +561,8 @@ impl AdminHandler {
         let request = ControlRequest::Signal { key, body };
         let pick = content_of!(ControlResponse::Signal);
         let result = self.fan_out.query_shards(request, pick).await.next();
-        // `Mute` means that no shard has responded in time.
-        result.unwrap_or(Err(SignalError::Mute))
+        // `Unresponsive` means that no shard has responded in time.
+        result.unwrap_or(Err(SignalError::Unresponsive))
     }
 
     /// Starts or cancels a drain of this node. Does not wait for the handover.

@@ -81,7 +81,7 @@ pub(super) async fn originate(
             Ok(accepted(key))
         }
         // The application has rejected the request's body.
-        Err(OriginateError::Order(reason)) => Err(bad_request(reason)),
+        Err(OriginateError::Rejected(reason)) => Err(bad_request(reason)),
         Err(error) => Ok(retry_later(StatusCode::SERVICE_UNAVAILABLE, error)),
     }
 }

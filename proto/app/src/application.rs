@@ -27,7 +27,7 @@ pub trait App: Send + Sync + 'static {
 
     /// Whether the application forwards INVITEs to another UA. If true, callring does not reject an
     /// INVITE for an unsupported body or required extension (RFC 3261 8.2.2.3, 8.2.3).
-    const PASSES_ON: bool = false;
+    const FORWARDS_INVITES: bool = false;
 
     /// Whether the application forwards event notifications to another UA. If true, it receives
     /// in-dialog NOTIFY and SUBSCRIBE requests of any event package, which otherwise get 489. It
@@ -47,7 +47,7 @@ pub trait App: Send + Sync + 'static {
     /// Returns the event packages that accept an out-of-dialog SUBSCRIBE (RFC 6665). Each
     /// subscription is a separate call that ends with the subscription. Its first event is the
     /// SUBSCRIBE, which the application must respond to.
-    fn events(&self) -> &'static [&'static str] {
+    fn event_packages(&self) -> &'static [&'static str] {
         &[]
     }
 
@@ -71,19 +71,19 @@ pub trait App: Send + Sync + 'static {
     ///
     /// # Errors
     /// The reason for rejecting the request. The requester receives it as
-    /// [`super::OriginateError::Order`].
+    /// [`super::OriginateError::Rejected`].
     fn begin(&self, order: &[u8]) -> Result<(Dial, Self::State), BoxError> {
         let _ = order;
         Err(format!("application {} cannot originate calls", self.name()).into())
     }
 
     /// Validates an idempotent originate request (`Node::originate_once`). If it is accepted, a new
-    /// call without a leg receives it as [`Event::Ordered`]. Only called for an application that
+    /// call without a leg receives it as [`Event::Originate`]. Only called for an application that
     /// [lingers](App::LINGERS).
     ///
     /// # Errors
     /// As for [`App::begin`].
-    fn check_order(&self, order: &[u8]) -> Result<(), BoxError> {
+    fn check_originate(&self, order: &[u8]) -> Result<(), BoxError> {
         let _ = order;
         let name = self.name();
         Err(format!("application {name} does not accept originate requests").into())

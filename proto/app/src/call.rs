@@ -526,7 +526,7 @@ impl<'a, S> Call<'a, S> {
     }
 
     /// Looks up the bindings of a user such as `alice@example.com`. The result arrives as
-    /// [`Event::Phones`], which repeats if a UA registers within the next 35 s. To wait longer,
+    /// [`Event::Bindings`], which repeats if a UA registers within the next 35 s. To wait longer,
     /// call this again.
     pub fn look_up_bindings(&mut self, user: &str) {
         self.push_command(Command::FindPhones(user.to_owned()));

@@ -33,21 +33,21 @@ pub enum AppStateError {
 pub trait AnyApp: Send + Sync {
     /// See [`App::name`].
     fn name(&self) -> &'static str;
-    /// See [`App::events`].
-    fn events(&self) -> &'static [&'static str];
-    /// See [`App::PASSES_ON`].
-    fn passes_on(&self) -> bool;
+    /// See [`App::event_packages`].
+    fn event_packages(&self) -> &'static [&'static str];
+    /// See [`App::FORWARDS_INVITES`].
+    fn forwards_invites(&self) -> bool;
     /// See [`App::FORWARDS_EVENTS`].
     fn forwards_events(&self) -> bool {
         false
     }
     /// See [`App::LINGERS`].
     fn lingers(&self) -> bool;
-    /// See [`App::check_order`].
+    /// See [`App::check_originate`].
     ///
     /// # Errors
     /// The reason for rejecting the originate request.
-    fn check_order(&self, order: &[u8]) -> Result<(), BoxError>;
+    fn check_originate(&self, order: &[u8]) -> Result<(), BoxError>;
     /// See [`App::payload`].
     fn payload(&self, key: CallId, state: &(dyn Any + Send), id: TaskId) -> Bytes;
     /// See [`App::version`].
@@ -98,12 +98,12 @@ impl<A: App> AnyApp for A {
         App::name(self)
     }
 
-    fn events(&self) -> &'static [&'static str] {
-        App::events(self)
+    fn event_packages(&self) -> &'static [&'static str] {
+        App::event_packages(self)
     }
 
-    fn passes_on(&self) -> bool {
-        A::PASSES_ON
+    fn forwards_invites(&self) -> bool {
+        A::FORWARDS_INVITES
     }
 
     fn forwards_events(&self) -> bool {
@@ -114,8 +114,8 @@ impl<A: App> AnyApp for A {
         A::LINGERS
     }
 
-    fn check_order(&self, order: &[u8]) -> Result<(), BoxError> {
-        App::check_order(self, order)
+    fn check_originate(&self, order: &[u8]) -> Result<(), BoxError> {
+        App::check_originate(self, order)
     }
 
     fn payload(&self, key: CallId, state: &(dyn Any + Send), id: TaskId) -> Bytes {

@@ -22,7 +22,7 @@ pub enum Event {
         /// The request as received.
         message: Message,
         /// Whether the request creates the call: an INVITE, or a SUBSCRIBE to one of
-        /// [`App::events`].
+        /// [`App::event_packages`].
         initial: bool,
     },
     /// The ACK for our 2xx arrived.
@@ -53,7 +53,7 @@ pub enum Event {
     Cancelled(RequestId),
     /// The remote UA changed its SDP in the response to a target refresh that callring sent, or
     /// answered in a PRACK the offer in our reliable provisional response.
-    Redescribed {
+    SdpChanged {
         /// The message that carries the new SDP.
         message: Message,
     },
@@ -62,7 +62,7 @@ pub enum Event {
     /// The event repeats whenever one of the user's UAs registers while the request is in force. It
     /// also arrives unrequested while callring recovers the lost connection of one of the call's
     /// UAs; that needs no action.
-    Phones {
+    Bindings {
         /// The address-of-record, as it was requested.
         user: String,
         /// The bindings, most preferred first.
@@ -77,8 +77,8 @@ pub enum Event {
     /// through any node.
     Signal(Bytes),
     /// The originate request that created this call, which has no leg yet. See
-    /// [`App::check_order`].
-    Ordered(Bytes),
+    /// [`App::check_originate`].
+    Originate(Bytes),
     /// The outcome of a task started with [`Call::run_task`]. It is delivered once, on the call's
     /// owner at that time.
     Task {

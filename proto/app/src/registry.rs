@@ -83,7 +83,11 @@ pub trait Choose: Send + Sync + 'static {
     ///
     /// # Errors
     /// The status code with which to reject the request. The default implementation returns 405.
-    fn pass(&self, request: &Message, source: Source<'_>) -> Result<OutOfDialogRoute, u16> {
+    fn route_message(
+        &self,
+        request: &Message,
+        source: Source<'_>,
+    ) -> Result<OutOfDialogRoute, u16> {
         let _ = (request, source);
         Err(405)
     }
@@ -546,10 +550,14 @@ impl Apps {
     /// Routes an out-of-dialog MESSAGE.
     ///
     /// # Errors
-    /// As for [`Choose::pass`].
-    pub fn pass(&self, request: &Message, source: Source<'_>) -> Result<OutOfDialogRoute, u16> {
+    /// As for [`Choose::route_message`].
+    pub fn route_message(
+        &self,
+        request: &Message,
+        source: Source<'_>,
+    ) -> Result<OutOfDialogRoute, u16> {
         let router = self.router.as_ref().ok_or(405_u16)?;
-        router.pass(request, source)
+        router.route_message(request, source)
     }
 
     /// Sets the rules that callring applies in place of a peer's servers, by the peer's name.

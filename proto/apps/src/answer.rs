@@ -262,7 +262,7 @@ impl App for Answer {
         "answer"
     }
 
-    fn events(&self) -> &'static [&'static str] {
+    fn event_packages(&self) -> &'static [&'static str] {
         &["message-summary"]
     }
 

@@ -150,7 +150,7 @@ impl B2bua {
                 Some(result) => on_dialog_found(router, call, result),
                 None => reinvite::on_signal(call, &body),
             },
-            Event::Phones {
+            Event::Bindings {
                 user,
                 phones,
                 is_user,
@@ -167,7 +167,7 @@ impl B2bua {
             Event::Timer(id) => on_timer(router, call, id),
             // A UA has changed its SDP in an exchange that the core completed itself: in a PRACK,
             // or in the response to a refresh.
-            Event::Redescribed { message } => {
+            Event::SdpChanged { message } => {
                 call.state.sdp_sync.reset();
                 if *message.method() == Method::Prack {
                     delayed_offer::on_caller_answered(call);
@@ -263,7 +263,7 @@ impl App for B2bua {
 
     const STATE_VERSION: u16 = 5;
 
-    const PASSES_ON: bool = true;
+    const FORWARDS_INVITES: bool = true;
 
     const FORWARDS_EVENTS: bool = true;
 

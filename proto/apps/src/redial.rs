@@ -266,7 +266,7 @@ impl Redial {
             let remaining = progress.deadline.saturating_sub(ms(call.age()));
             dial.ring_timeout = Duration::from_millis(remaining.clamp(1, RING_LIMIT));
             // Makes the core give up early on a target that sends no response at all.
-            dial.others = true;
+            dial.has_alternative = true;
         }
     }
 }

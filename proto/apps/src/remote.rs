@@ -194,7 +194,7 @@ impl App for Remote {
         Some(party.redial.as_ref()?.schedule.remaining_targets())
     }
 
-    fn check_order(&self, order: &[u8]) -> Result<(), BoxError> {
+    fn check_originate(&self, order: &[u8]) -> Result<(), BoxError> {
         let mut request = commands::OriginateRequest::parse(order)?;
         routed::expand(
             &mut request.dial,

@@ -8,20 +8,20 @@ use serde::{Deserialize, Serialize};
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Why a call could not be originated. No INVITE was sent, except possibly after
-/// [`OriginateError::Unsure`] and [`OriginateError::Mute`].
+/// [`OriginateError::NotReplicated`] and [`OriginateError::Unresponsive`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum OriginateError {
     /// The application rejected the request with this message.
     #[error("{0}")]
-    Order(String),
+    Rejected(String),
     /// The application panicked while handling the request.
     #[error("the application panicked (a bug in the application)")]
     Panicked,
     /// The node is draining, or is an edge node, which only relays SIP and owns no calls. Another
     /// member may accept the request.
     #[error("this node takes no calls: it drains, or is an edge")]
-    NoCalls,
+    NotAcceptingCalls,
     /// The node is overloaded.
     #[error("this node is overloaded; another one may take it")]
     Overloaded,
@@ -43,10 +43,10 @@ pub enum OriginateError {
     Invite(String),
     /// No replica acknowledged the call's record in time. The call may still start.
     #[error("no replica has confirmed the call yet; it may still start")]
-    Unsure,
+    NotReplicated,
     /// The shard did not respond because it is overloaded or has stopped. The call may still start.
     #[error("this node did not respond in time; check `callring status`")]
-    Mute,
+    Unresponsive,
 }
 
 /// Why a call rejected a signal.
@@ -82,7 +82,7 @@ pub enum SignalError {
     NoOwner,
     /// The shard did not respond because it is overloaded or has stopped.
     #[error("this node did not respond in time; check `callring status`")]
-    Mute,
+    Unresponsive,
 }
 
 impl SignalError {

@@ -190,7 +190,7 @@ pub enum Event {
     Cancelled(RequestId),
     /// The peer sent new SDP in a message that the application does not otherwise see: a PRACK, or
     /// the response to a refresh.
-    Redescribed {
+    SdpChanged {
         /// The message with the new SDP.
         message: Message,
     },

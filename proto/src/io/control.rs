@@ -54,7 +54,7 @@ pub enum ControlRequest {
         key: CallId,
         /// The name of the call's application.
         app: String,
-        /// The request that is passed to [`callring_app::App::check_order`].
+        /// The request that is passed to [`callring_app::App::check_originate`].
         order: Bytes,
     },
     /// Returns the shard's [`Coverage`], and pings these members.

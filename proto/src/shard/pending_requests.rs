@@ -112,9 +112,11 @@ impl PendingRequests {
             let response = match op {
                 PendingOp::Signal(_) => ControlResponse::Signal(Err(SignalError::NoOwner)),
                 PendingOp::OriginateOnce(_) => {
-                    ControlResponse::OriginatedOnce(Err(OriginateError::Unsure))
+                    ControlResponse::OriginatedOnce(Err(OriginateError::NotReplicated))
                 }
-                PendingOp::Originate => ControlResponse::Originated(Err(OriginateError::Unsure)),
+                PendingOp::Originate => {
+                    ControlResponse::Originated(Err(OriginateError::NotReplicated))
+                }
             };
             self.respond(cx, request_id, response);
         }

@@ -158,10 +158,10 @@ fn shard(name: &str, request: &ControlRequest) -> ControlResponse {
         ControlRequest::Sources(_) => ControlResponse::Sources(Default::default()),
         ControlRequest::Ban { seconds, .. } => ControlResponse::Banned(*seconds > 0),
         ControlRequest::OriginateOnce { .. } => {
-            ControlResponse::OriginatedOnce(Err(OriginateError::NoCalls))
+            ControlResponse::OriginatedOnce(Err(OriginateError::NotAcceptingCalls))
         }
         ControlRequest::Originate { .. } => {
-            ControlResponse::Originated(Err(OriginateError::NoCalls))
+            ControlResponse::Originated(Err(OriginateError::NotAcceptingCalls))
         }
         ControlRequest::Signal {
             key: requested,

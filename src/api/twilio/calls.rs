@@ -312,7 +312,7 @@ impl AccountRequest<'_> {
         let (key, is_new) = match originated {
             Ok((key, is_new)) => (key.to_string(), is_new),
             // The application has rejected the payload.
-            Err(OriginateError::Order(reason)) => {
+            Err(OriginateError::Rejected(reason)) => {
                 return Err(TwilioError::invalid(CALL_NOT_PERMITTED, reason));
             }
             Err(error) => return Err(TwilioError::unavailable(error.to_string())),

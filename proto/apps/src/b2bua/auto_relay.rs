@@ -151,14 +151,14 @@ impl Handler<'_> {
 
         if self.path == MediaPath::OnDemand {
             let need = match &event {
-                Event::Phones { phones, .. } => self.need_of_bindings(phones),
+                Event::Bindings { phones, .. } => self.need_of_bindings(phones),
                 event => relay_need::of_event(self.router, &self.call, event),
             };
             if let Some(need) = need {
                 self.start_relaying(need);
                 return self.relay.accept(&mut self.call, event);
             }
-        } else if let Event::Phones { phones, .. } = &mut event {
+        } else if let Event::Bindings { phones, .. } = &mut event {
             phones.retain(|binding| !self.skips_binding(binding));
         } else if peer_profiles::is_plain_exchange(&self.call, &event)
             && relay_need::is_required(self.router, &self.call, Requirement::Srtp)
@@ -418,7 +418,7 @@ impl App for AutoRelay {
 
     const STATE_VERSION: u16 = B2bua::STATE_VERSION;
 
-    const PASSES_ON: bool = B2bua::PASSES_ON;
+    const FORWARDS_INVITES: bool = B2bua::FORWARDS_INVITES;
 
     const FORWARDS_EVENTS: bool = B2bua::FORWARDS_EVENTS;
 

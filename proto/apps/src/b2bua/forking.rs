@@ -103,7 +103,7 @@ impl ForkDialler<LegId> for Driver<'_> {
         dial = replaces::direct_to_dialog(call, dial, invite);
         // With `others` set, the core soon gives up on a silent target in favour of the next one.
         // Waking a UA by push notification (`wake`) takes longer, so the flag is then cleared.
-        dial.others &= binding.wake.is_none();
+        dial.has_alternative &= binding.wake.is_none();
 
         let user = call.state.current_target.clone();
         let target = Target::new(&user, ChosenBy::Registration(binding));

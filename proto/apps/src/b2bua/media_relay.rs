@@ -151,7 +151,7 @@ impl Relay {
         };
         // If the call has had direct media until now, the bindings wait for the rewritten offer.
         let is_forking = call.state.b2bua.forking.is_some();
-        if matches!(event, Event::Phones { .. }) && is_forking && lacks_offer() {
+        if matches!(event, Event::Bindings { .. }) && is_forking && lacks_offer() {
             call.state.deferred = Some(DeferredEvent::Attempt);
             return;
         }
@@ -183,7 +183,7 @@ impl Relay {
                 return;
             }
             // A user's bindings may need an offer of another kind than the one that is ready.
-            Event::Phones { user, phones, .. } if state.b2bua.forking.is_some() => {
+            Event::Bindings { user, phones, .. } if state.b2bua.forking.is_some() => {
                 if let Some(deferred) = defer_bindings(&state.offers, user, phones) {
                     state.deferred = Some(deferred);
                     return;
@@ -754,7 +754,7 @@ impl App for Relay {
         1
     };
 
-    const PASSES_ON: bool = true;
+    const FORWARDS_INVITES: bool = true;
 
     const FORWARDS_EVENTS: bool = true;
 

@@ -47,9 +47,9 @@ pub(super) fn take_target(
 /// If the current target is a PBX and other targets remain, replaces the core's short timeout for a
 /// first response with this module's timers.
 pub(super) fn begin_wait(router: &dyn Router, call: &mut Call<'_>, dial: &mut Dial) {
-    if dial.others && router.is_pbx(&call.state.current_target) {
+    if dial.has_alternative && router.is_pbx(&call.state.current_target) {
         // With `others` set, the core would give up on a silent target after a short time.
-        dial.others = false;
+        dial.has_alternative = false;
         call.set_timer(CHECK_TIMER, CHECK_INTERVAL);
         call.set_timer(LIMIT_TIMER, LIMIT);
     }

@@ -275,7 +275,7 @@ pub(crate) fn negotiating_sdp(event: &Event) -> Option<&[u8]> {
     }
     | Event::Progress { message, .. }
     | Event::Ack { message }
-    | Event::Redescribed { message }) = event
+    | Event::SdpChanged { message }) = event
     else {
         return None;
     };
@@ -304,7 +304,7 @@ pub(crate) fn drops_encryption(dialog: &Dialog, event: &Event) -> bool {
             let is_in_dialog = *mark != 0;
             (message, is_in_dialog)
         }
-        Event::Ack { message } | Event::Redescribed { message } => (message, false),
+        Event::Ack { message } | Event::SdpChanged { message } => (message, false),
         _ => return false,
     };
 

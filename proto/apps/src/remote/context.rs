@@ -206,7 +206,7 @@ impl EventContext<'_> {
                 }
             }
             // The UA has changed its SDP in an exchange that the core has completed itself.
-            Event::Redescribed { message } => {
+            Event::SdpChanged { message } => {
                 if let Some(party_id) = party {
                     self.legs().on_sdp_answer(party_id, message.sdp());
                 }
@@ -236,7 +236,7 @@ impl EventContext<'_> {
                 None => self.setup().on_fork_ended(cause),
             },
             // The result of a lookup of a registered user's bindings.
-            Event::Phones {
+            Event::Bindings {
                 user,
                 phones,
                 is_user,
@@ -256,7 +256,7 @@ impl EventContext<'_> {
             }
             Event::Timer(_) => self.on_timer(),
             Event::Signal(body) => self.on_signal(&body),
-            Event::Ordered(order) => self.on_ordered(&order),
+            Event::Originate(order) => self.on_ordered(&order),
             Event::Adopted => self.on_adopted(),
             _ => {}
         }

@@ -118,7 +118,11 @@ impl Choose for DialPlan {
         self.placement(request, source)
     }
 
-    fn pass(&self, request: &Message, source: Source<'_>) -> Result<OutOfDialogRoute, u16> {
+    fn route_message(
+        &self,
+        request: &Message,
+        source: Source<'_>,
+    ) -> Result<OutOfDialogRoute, u16> {
         self.message_route(request, source)
     }
 

@@ -34,7 +34,7 @@ pub struct Dial {
     pub ring_timeout: Duration,
     /// True if the application has an alternative destination. A target that sends no response at
     /// all is then given up after 4 seconds.
-    pub others: bool,
+    pub has_alternative: bool,
     /// True if the INVITE is also sent to a server that has requested a pause with Retry-After.
     pub is_emergency: bool,
     /// The session interval to request, in seconds (RFC 4028 7.1). `None` requests no timer.
@@ -58,7 +58,7 @@ impl Dial {
             body: None,
             max_forwards: DEFAULT_MAX_FORWARDS,
             ring_timeout: RING_TIMEOUT,
-            others: false,
+            has_alternative: false,
             is_emergency: false,
             session_expires: None,
             flow: None,

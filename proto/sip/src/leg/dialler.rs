@@ -114,7 +114,7 @@ impl DialState {
             retried: false,
             unsent: None,
             target_set: None,
-            has_alternative: dial.others,
+            has_alternative: dial.has_alternative,
             is_emergency: dial.is_emergency,
             is_to_binding: dial.flow.is_some(),
             silent_until: None,

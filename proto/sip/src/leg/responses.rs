@@ -116,7 +116,7 @@ impl ResponseHandler<'_> {
         let is_refresh = purpose == Some(RequestPurpose::Refresh);
         if is_refresh && !same_except_origin(&previous_sdp, &self.dialog.session.remote) {
             let message = response.clone();
-            self.out.report(Event::Redescribed { message });
+            self.out.report(Event::SdpChanged { message });
         }
         if is_refresh && accepted && *method == Method::Update {
             // After a takeover by another cluster member, the ACK for our last INVITE may be lost.

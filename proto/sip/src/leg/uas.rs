@@ -355,7 +355,7 @@ impl RequestHandler<'_> {
         if completes_offer && has_sdp(&request) {
             responder.dialog.take_remote_session(&request);
             let message = request.clone();
-            responder.out.report(Event::Redescribed { message });
+            responder.out.report(Event::SdpChanged { message });
         }
 
         if completes_offer || !has_sdp(&request) {

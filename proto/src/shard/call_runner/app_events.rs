@@ -321,7 +321,7 @@ impl CallRunner<'_> {
             phones.clear();
         }
 
-        let event = Event::Phones {
+        let event = Event::Bindings {
             user,
             phones,
             is_user,

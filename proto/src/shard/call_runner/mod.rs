@@ -459,7 +459,7 @@ fn app_event(event: SipEvent) -> Event {
             message,
         },
         SipEvent::Cancelled(id) => Event::Cancelled(id),
-        SipEvent::Redescribed { message } => Event::Redescribed { message },
+        SipEvent::SdpChanged { message } => Event::SdpChanged { message },
         SipEvent::Ended { cause, message } => Event::Ended { cause, message },
     }
 }

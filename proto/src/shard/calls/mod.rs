@@ -112,7 +112,7 @@ impl CallsHandler<'_> {
         if let Some(originate_payload) = originate_payload
             && let Some(mut runner) = self.runner(key)
         {
-            runner.deliver_call_event(Event::Ordered(originate_payload), now);
+            runner.deliver_call_event(Event::Originate(originate_payload), now);
         }
         self.drive(key, Trigger::Input, now);
     }

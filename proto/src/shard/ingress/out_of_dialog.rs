@@ -168,7 +168,7 @@ impl IngressHandler<'_> {
 
         let mut events: &[&str] = &[];
         if *request.method() == Method::Subscribe {
-            events = select_app(self.cx, request, flow)?.app.events();
+            events = select_app(self.cx, request, flow)?.app.event_packages();
         }
 
         let is_forwarded = false;
@@ -213,7 +213,10 @@ impl IngressHandler<'_> {
             tags.split(", ")
                 .all(|tag| self.cx.apps.accepts(source, tag))
         };
-        Some(selected.app.passes_on() || unsupported(invite).as_ref().is_some_and(all_accepted))
+        Some(
+            selected.app.forwards_invites()
+                || unsupported(invite).as_ref().is_some_and(all_accepted),
+        )
     }
 
     /// Starts a call here, or submits it to a member that accepts calls.

@@ -34,7 +34,7 @@ pub(crate) fn create(
     check_capacity(cx)?;
     let app = Arc::clone(cx.apps.first());
     let begun = catch_unwind(AssertUnwindSafe(|| app.begin(payload))).map_err(|_| on_panic(cx))?;
-    let (mut dial, state) = begun.map_err(|error| OriginateError::Order(error.to_string()))?;
+    let (mut dial, state) = begun.map_err(|error| OriginateError::Rejected(error.to_string()))?;
 
     let is_deferred = apply_peer_rules(cx, &mut dial, None) == FlowSelection::Deferred;
     let hop = next_hop_uri(&dial.target, &dial.routes);
@@ -82,7 +82,7 @@ pub(crate) fn create(
 /// Checks that this member accepts calls and is not overloaded.
 pub(super) fn check_capacity(cx: &ShardContext) -> Result<(), OriginateError> {
     if !cx.node.takes_calls() {
-        return Err(OriginateError::NoCalls);
+        return Err(OriginateError::NotAcceptingCalls);
     }
     if cx.admission_state.is_exhausted() || cx.cluster.held_total() >= HELD_OUTPUTS_MAX {
         return Err(OriginateError::Overloaded);

@@ -86,9 +86,9 @@ impl OriginateRequest {
         let state = cluster.owned(key).state(now);
         let ticket = state
             .and_then(|(state, _)| stored::read_snapshot(&state).ok()?.lingering?.ticket)
-            .ok_or(OriginateError::Unsure)?;
+            .ok_or(OriginateError::NotReplicated)?;
         if cluster.owned(key).held() >= HELD_OUTPUTS_PER_CALL_MAX {
-            return Err(OriginateError::Unsure);
+            return Err(OriginateError::NotReplicated);
         }
 
         let is_repeat = ticket != self.ticket;
@@ -124,14 +124,14 @@ pub(crate) fn outcome(rejection: Option<String>) -> Result<bool, OriginateError>
     }
 
     let expected_errors = [
-        OriginateError::NoCalls,
+        OriginateError::NotAcceptingCalls,
         OriginateError::Overloaded,
         OriginateError::Alone,
     ];
     let error = expected_errors
         .into_iter()
         .find(|error| error.to_string() == text);
-    Err(error.unwrap_or(OriginateError::Unsure))
+    Err(error.unwrap_or(OriginateError::NotReplicated))
 }
 
 /// Validates an originate request, and encodes it as a signal to its call key.
@@ -143,16 +143,16 @@ pub(crate) fn encode_request(
     let Some(handler) = cx.apps.named(&app).filter(|app| app.lingers()) else {
         let reason =
             format!("application {app} does not exist or does not accept originate requests");
-        return Err(OriginateError::Order(reason));
+        return Err(OriginateError::Rejected(reason));
     };
     if payload.len() > ORIGINATE_BYTES_MAX {
         let reason = format!("the request is larger than {ORIGINATE_BYTES_MAX} bytes");
-        return Err(OriginateError::Order(reason));
+        return Err(OriginateError::Rejected(reason));
     }
 
-    let checked = catch_unwind(AssertUnwindSafe(|| handler.check_order(&payload)))
+    let checked = catch_unwind(AssertUnwindSafe(|| handler.check_originate(&payload)))
         .map_err(|_| on_panic(cx))?;
-    checked.map_err(|error| OriginateError::Order(error.to_string()))?;
+    checked.map_err(|error| OriginateError::Rejected(error.to_string()))?;
 
     let ticket = cx.ids.random();
     let request = OriginateRequest {
@@ -161,7 +161,7 @@ pub(crate) fn encode_request(
         payload,
     };
     let body = postcard::to_extend(&request, RelayPayload::ORIGINATE.to_vec())
-        .map_err(|error| OriginateError::Order(error.to_string()))?;
+        .map_err(|error| OriginateError::Rejected(error.to_string()))?;
     Ok(body.into())
 }
 
@@ -174,7 +174,7 @@ pub(crate) fn check_can_claim(
 ) -> Result<(), OriginateError> {
     let app = OriginateRequest::read(body).and_then(|order| cx.apps.named(&order.app));
     if !app.is_some_and(|app| app.lingers()) {
-        return Err(OriginateError::NoCalls);
+        return Err(OriginateError::NotAcceptingCalls);
     }
 
     check_capacity(cx)?;
@@ -184,6 +184,6 @@ pub(crate) fn check_can_claim(
     } else if cx.cluster.connectivity().holds_majority(key) {
         Ok(())
     } else {
-        Err(OriginateError::Unsure) // the others may have the call
+        Err(OriginateError::NotReplicated) // the others may have the call
     }
 }

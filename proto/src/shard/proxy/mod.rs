@@ -304,13 +304,15 @@ impl Proxy<'_> {
             Some(route) => route,
             // A MESSAGE is proxied even if no route names its method.
             None if *method == Method::Message => {
-                cx.apps.pass(request, source).map(|route| ProxyRoute {
-                    targets: route.targets,
-                    headers: route.headers,
-                    peer: None,
-                    is_unverified: false,
-                    has_spares: false,
-                })
+                cx.apps
+                    .route_message(request, source)
+                    .map(|route| ProxyRoute {
+                        targets: route.targets,
+                        headers: route.headers,
+                        peer: None,
+                        is_unverified: false,
+                        has_spares: false,
+                    })
             }
             None => return Routing::NotProxied,
         };

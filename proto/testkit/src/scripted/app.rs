@@ -156,7 +156,7 @@ impl App for ScriptedApp {
         "ring"
     }
 
-    fn events(&self) -> &'static [&'static str] {
+    fn event_packages(&self) -> &'static [&'static str] {
         &["presence"]
     }
 

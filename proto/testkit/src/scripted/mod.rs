@@ -47,7 +47,7 @@ impl App for CountingApp {
         "porter"
     }
 
-    fn events(&self) -> &'static [&'static str] {
+    fn event_packages(&self) -> &'static [&'static str] {
         &["gate"]
     }
 
@@ -109,7 +109,7 @@ impl Choose for Chooser {
     }
 
     /// `X-Pass` gives the target of a MESSAGE.
-    fn pass(&self, request: &Message, _: Source<'_>) -> Result<OutOfDialogRoute, u16> {
+    fn route_message(&self, request: &Message, _: Source<'_>) -> Result<OutOfDialogRoute, u16> {
         let target = request.header_named("X-Pass").ok_or(405_u16)?;
         Ok(OutOfDialogRoute {
             targets: vec![target.to_owned()],

@@ -83,7 +83,7 @@ fn id_is_remembered_for_an_hour_across_takeover() {
     let world = &mut world_with(|_| {});
     assert_eq!(
         originate_and_wait(world, 0, ""),
-        Err(OriginateError::Order("empty".into()))
+        Err(OriginateError::Rejected("empty".into()))
     );
     assert_eq!(originate_and_wait(world, 0, "nothing"), Ok(true));
     let first = (0..3).find(|node| world.ended[0].owner.to_string() == format!("n{node}"));
@@ -108,7 +108,7 @@ fn partitioned_member_originates_nothing() {
     world.advance(15 * SECOND);
     assert_eq!(
         originate_and_wait(world, 0, "stay"),
-        Err(OriginateError::Unsure)
+        Err(OriginateError::NotReplicated)
     );
     assert_eq!(originate_and_wait(world, 1, "stay"), Ok(true));
     world.heal();

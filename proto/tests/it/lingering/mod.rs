@@ -44,7 +44,7 @@ impl App for LoggingApp {
         "diary"
     }
 
-    fn check_order(&self, order: &[u8]) -> Result<(), BoxError> {
+    fn check_originate(&self, order: &[u8]) -> Result<(), BoxError> {
         Ok(order.first().map(drop).ok_or("empty")?)
     }
 
@@ -61,7 +61,7 @@ impl App for LoggingApp {
             Event::Request { initial: true, .. } => execute(call, "180"),
             Event::Request { id, .. } => call.respond(id, Reply::new(200)),
             Event::Signal(body) if body == Signal::HANG_UP => call.cancel_timer(0),
-            Event::Signal(body) | Event::Ordered(body) => {
+            Event::Signal(body) | Event::Originate(body) => {
                 let text = String::from_utf8_lossy(&body);
                 text.split(' ').for_each(|command| execute(call, command));
             }

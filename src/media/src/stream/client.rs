@@ -503,7 +503,7 @@ async fn signal_loss(node: Node, call: CallId, signal: StreamSignal) {
                 );
             }
             // The shard is overloaded or has stopped. After the fast attempts, that is final.
-            SignalError::Mute if attempt > FAST_SIGNAL_ATTEMPTS => return,
+            SignalError::Unresponsive if attempt > FAST_SIGNAL_ATTEMPTS => return,
             _ if attempt > FAST_SIGNAL_ATTEMPTS => sleep(10 * INTERVAL).await,
             _ => sleep(INTERVAL).await,
         }

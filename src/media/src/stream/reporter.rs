@@ -69,7 +69,7 @@ impl Reporter {
         let outcome = match self.pending.as_mut().map(oneshot::Receiver::try_recv) {
             Some(Ok(outcome)) => outcome,
             // The task has ended without an outcome, which counts as a node that does not respond.
-            Some(Err(TryRecvError::Closed)) => Err(SignalError::Mute),
+            Some(Err(TryRecvError::Closed)) => Err(SignalError::Unresponsive),
             Some(Err(TryRecvError::Empty)) | None => {
                 if let Some(body) = self.state.poll_signal(now) {
                     self.send(body, now);
@@ -101,7 +101,10 @@ impl Reporter {
 
             // During a partition, the call may have replaced this stream with one at another host.
             // If the signal could reach the call, the call would reject this stream's token.
-            let is_unreachable = matches!(outcome, Err(SignalError::NoOwner | SignalError::Mute));
+            let is_unreachable = matches!(
+                outcome,
+                Err(SignalError::NoOwner | SignalError::Unresponsive)
+            );
             if is_unreachable
                 && let Some(is_replaced) = replacement_check
                 && is_replaced.await

@@ -152,7 +152,7 @@ impl Node {
     /// the resulting state is replicated as the policy requires.
     ///
     /// # Errors
-    /// [`SignalError`] if the signal was not accepted. [`SignalError::Mute`] is returned if the
+    /// [`SignalError`] if the signal was not accepted. [`SignalError::Unresponsive`] is returned if the
     /// shard does not respond in time.
     pub async fn signal(&self, key: CallId, body: impl Into<Bytes>) -> Result<(), SignalError> {
         let body = body.into();
@@ -372,19 +372,19 @@ impl Node {
         let responses = self.query_shards(ControlRequest::Originate { order }).await;
         match responses.into_iter().next() {
             Some(ControlResponse::Originated(result)) => result,
-            _ => Err(OriginateError::Mute),
+            _ => Err(OriginateError::Unresponsive),
         }
     }
 
     /// Idempotently creates the call that application `app` has for `id`, without a SIP dialog yet
-    /// (see [`App::check_order`](callring_proto::app::App::check_order)). Returns its key, and true
+    /// (see [`App::check_originate`](callring_proto::app::App::check_originate)). Returns its key, and true
     /// if it is new.
     ///
     /// Repeating the request at any member, concurrently or up to an hour after the call has ended,
     /// returns the same call. On success, its state is replicated as the policy requires.
     ///
     /// # Errors
-    /// [`OriginateError::Order`] if the application rejects `order`. After any other error the call
+    /// [`OriginateError::Rejected`] if the application rejects `order`. After any other error the call
     /// may or may not exist, so retry with the same `id`.
     pub async fn originate_once(
         &self,
@@ -395,7 +395,7 @@ impl Node {
         let request = originate_once(&self.runtime.sealer.borrow(), app, id, order.into());
         match self.query_shards(request).await.into_iter().next() {
             Some(ControlResponse::OriginatedOnce(result)) => result,
-            _ => Err(OriginateError::Mute),
+            _ => Err(OriginateError::Unresponsive),
         }
     }
 
@@ -488,11 +488,11 @@ impl Node {
     }
 }
 
-/// Extracts a signal's result from the shards' responses. `Mute` stands for a missing response.
+/// Extracts a signal's result from the shards' responses. A missing one is `Unresponsive`.
 fn signal_result(responses: Vec<ControlResponse>) -> Result<(), SignalError> {
     match responses.into_iter().next() {
         Some(ControlResponse::Signal(result)) => result,
-        _ => Err(SignalError::Mute),
+        _ => Err(SignalError::Unresponsive),
     }
 }
 

@@ -186,7 +186,7 @@ impl DialPlan {
             .unwrap_or_default())
     }
 
-    /// Routes a MESSAGE outside a dialog. See [`callring_app::Choose::pass`].
+    /// Routes a MESSAGE outside a dialog. See [`callring_app::Choose::route_message`].
     pub(super) fn message_route(
         &self,
         request: &Message,

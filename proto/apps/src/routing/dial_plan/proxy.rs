@@ -57,7 +57,7 @@ pub(super) fn decide(dial_plan: &DialPlan, request: &Message, source: Source<'_>
 
     let is_unknown = source.user.is_none() && dial_plan.peer_from(source).is_none();
     let is_unverified = route.server_authenticates && is_unknown;
-    // Any other MESSAGE is routed by `Choose::pass`.
+    // Any other MESSAGE is routed by `Choose::route_message`.
     if *method == Method::Message && !is_unverified {
         return ProxyDecision::NotProxied;
     }

@@ -194,7 +194,7 @@ impl<'a> Target<'a> {
             }
             // A PBX that has only just stopped responding may merely be slow. The INVITE waits for
             // it: clearing `others` disables the short timeout that leads to another target.
-            dial.others = false;
+            dial.has_alternative = false;
         }
 
         call.dial_peer(peer, dial).or(Err(503))

@@ -208,7 +208,11 @@ fn users_are_asserted_and_receive_public_identities() {
             user,
             ..std::net::IpAddr::from([192, 0, 2, 9]).into()
         };
-        let fields = routes.pass(&message, source).unwrap().headers.into_iter();
+        let fields = routes
+            .route_message(&message, source)
+            .unwrap()
+            .headers
+            .into_iter();
         let fields = fields.filter(|(name, _)| name != "Privacy");
         fields.map(|(_, value)| value).collect::<Vec<_>>().join(" ")
     };
