@@ -71,7 +71,7 @@ pub(super) fn complete_invite(call: &mut Call<'_>, dial: Dial, invite: &Message)
         headers,
         max_forwards: invite.max_forwards().unwrap_or(70).saturating_sub(1),
         // Tells the core that other targets remain, so that it gives up early on a silent one.
-        others: !call.state.targets.is_empty()
+        has_alternative: !call.state.targets.is_empty()
             || is_last_resort(&call, &call.state.current_target, failure),
         body: body_of(invite),
         ..dial

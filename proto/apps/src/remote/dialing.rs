@@ -315,7 +315,7 @@ impl Dialing {
         Dial {
             headers: self.headers.clone(),
             ring_timeout: Duration::from_millis(self.ring_ms),
-            others: (!self.untried.is_empty() || self.is_last_resort) && !needs_push,
+            has_alternative: (!self.untried.is_empty() || self.is_last_resort) && !needs_push,
             ..dial
         }
     }
