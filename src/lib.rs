@@ -57,6 +57,9 @@ pub mod capture;
 mod cdr;
 #[cfg(feature = "server")]
 #[doc(hidden)]
+pub mod cli;
+#[cfg(feature = "server")]
+#[doc(hidden)]
 pub mod config;
 #[cfg(feature = "server")]
 #[doc(hidden)]

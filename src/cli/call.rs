@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-use callring::admin::api::{CallResponse, StreamRow};
-use callring::config::Env;
+use crate::admin::api::{CallResponse, StreamRow};
+use crate::config::Env;
 use callring_proto::base::ids::CallId;
 
 use super::table::{Table, age, entry};

@@ -1,8 +1,8 @@
 //! `callring calls`: lists the calls of the whole cluster, newest first.
 
-use callring::admin::Client;
-use callring::admin::api::{Call, CallsResponse};
-use callring::config::Env;
+use crate::admin::Client;
+use crate::admin::api::{Call, CallsResponse};
+use crate::config::Env;
 use callring_proto::io::CallState;
 
 use super::Outcome;

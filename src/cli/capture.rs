@@ -12,10 +12,10 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use callring::admin::Client;
-use callring::capture::{Batch, Capture, CaptureEventKind, Collector};
-use callring::config::Env;
-use callring::trace::now_us;
+use crate::admin::Client;
+use crate::capture::{Batch, Capture, CaptureEventKind, Collector};
+use crate::config::Env;
+use crate::trace::now_us;
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 

@@ -1,8 +1,8 @@
 //! `callring conferences`: lists conference rooms and their participants, and controls them.
 
-use callring::admin::Client;
-use callring::admin::api::{Conference, ConferenceParticipant, ConferencesResponse};
-use callring::config::Env;
+use crate::admin::Client;
+use crate::admin::api::{Conference, ConferenceParticipant, ConferencesResponse};
+use crate::config::Env;
 use clap::ValueEnum as _;
 
 use super::Outcome;

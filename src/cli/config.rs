@@ -1,8 +1,8 @@
 //! `callring config check FILE`, `callring config show` and `callring config example`.
 
-use callring::admin::api::SettingsResponse;
-use callring::config::{Config, EXAMPLE, Env, Flags, Setting, first_of};
-use callring::service::{Settings, check_startup, read};
+use crate::admin::api::SettingsResponse;
+use crate::config::{Config, EXAMPLE, Env, Flags, Setting, first_of};
+use crate::service::{Settings, check_startup, read};
 use serde_json::Value;
 
 use super::{Failure, Outcome, Query, examples, fail_with_all, output};

@@ -6,10 +6,10 @@
 
 use std::time::{Duration, Instant};
 
+use crate::admin::api::{Draining, SafeToStop};
+use crate::admin::{Client, ClientError};
+use crate::config::Env;
 use bytes::Bytes;
-use callring::admin::api::{Draining, SafeToStop};
-use callring::admin::{Client, ClientError};
-use callring::config::Env;
 
 use super::{Failure, Outcome, Query, output};
 

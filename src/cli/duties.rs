@@ -1,8 +1,8 @@
 //! `callring duties`: lists the periodic tasks, trunk registrations and OPTIONS pings, each with
 //! the member that runs it.
 
-use callring::admin::api::{DutiesResponse, Duty};
-use callring::config::Env;
+use crate::admin::api::{DutiesResponse, Duty};
+use crate::config::Env;
 
 use super::Outcome;
 use super::table::{Table, age};

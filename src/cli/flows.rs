@@ -1,9 +1,9 @@
 //! `callring flows`: lists the inbound and outbound SIP connections (TCP, TLS and WebSocket) of the
 //! whole cluster.
 
-use callring::admin::Client;
-use callring::admin::api::{Flow, FlowsResponse};
-use callring::config::Env;
+use crate::admin::Client;
+use crate::admin::api::{Flow, FlowsResponse};
+use crate::config::Env;
 
 use super::Outcome;
 use super::table::{Table, age};

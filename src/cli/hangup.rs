@@ -3,10 +3,10 @@
 
 use std::io::{BufRead as _, IsTerminal as _};
 
-use callring::SignalError;
-use callring::admin::api::{Call, CallsResponse};
-use callring::admin::{Client, ClientError};
-use callring::config::Env;
+use crate::SignalError;
+use crate::admin::api::{Call, CallsResponse};
+use crate::admin::{Client, ClientError};
+use crate::config::Env;
 use callring_proto::base::ids::CallId;
 use callring_proto::io::CallState;
 use serde_json::{Value, json};

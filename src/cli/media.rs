@@ -1,8 +1,8 @@
 //! `callring media`: lists the cluster's media servers (rtpengine), and drains or undrains one.
 
-use callring::admin::Client;
-use callring::admin::api::{MediaEngine, MediaEnginesResponse};
-use callring::config::Env;
+use crate::admin::Client;
+use crate::admin::api::{MediaEngine, MediaEnginesResponse};
+use crate::config::Env;
 
 use super::Outcome;
 use super::table::Table;

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use callring::admin::Client;
-use callring::admin::api::{Member, MembersResponse, SettingsResponse, State};
-use callring::config::Env;
+use crate::admin::Client;
+use crate::admin::api::{Member, MembersResponse, SettingsResponse, State};
+use crate::config::Env;
 
 use super::table::{Table, escape_controls, micros};
 use super::watch::{Page, WatchArgs};
@@ -99,7 +99,7 @@ fn differences(response: &SettingsResponse) -> String {
         .collect();
 
     let mut lines = String::new();
-    for (key, values) in callring::config::differing_settings(&members) {
+    for (key, values) in crate::config::differing_settings(&members) {
         let values: Vec<_> = values
             .iter()
             .map(|(value, names)| format!("{value} on {}", names.join(", ")))
@@ -194,7 +194,7 @@ fn config_outliers(members: &[Member]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use callring::config::Setting;
+    use crate::config::Setting;
     use serde_json::{Value, json};
 
     use super::*;

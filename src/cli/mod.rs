@@ -45,9 +45,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use callring::admin::{Client, ClientError, Credentials, DEFAULT_URL, Tokens};
-use callring::config::{Config, Env, Flags};
-use callring::service::{self, NodeArgs};
+use crate::admin::{Client, ClientError, Credentials, DEFAULT_URL, Tokens};
+use crate::config::{Config, Env, Flags};
+use crate::service::{self, NodeArgs};
 use callring_runtime::pki::secret;
 use callring_runtime::util::text_file::{self, PEM_MAX};
 use clap::{Args, Parser, Subcommand};
@@ -193,16 +193,16 @@ enum Command {
     Resolve(resolve::ResolveArgs),
     /// Call a SIP URI, send digits or audio, and fail if the call does
     #[command(after_help = examples::TEST_CALL)]
-    TestCall(Box<callring::tools::test_call::TestCallArgs>),
+    TestCall(Box<crate::tools::test_call::TestCallArgs>),
     /// Try an application or a bot, with a phone in the browser
     #[command(after_help = examples::DEV)]
-    Dev(callring::tools::dev::DevArgs),
+    Dev(crate::tools::dev::DevArgs),
     /// Start a local cluster, kill a node during calls, and show the failover
     #[command(after_help = examples::DEMO)]
-    Demo(callring::tools::demo::DemoArgs),
+    Demo(crate::tools::demo::DemoArgs),
     /// Kill an application, a node and a media engine during test calls
     #[command(after_help = examples::REHEARSE)]
-    Rehearse(Box<callring::tools::rehearse::RehearseArgs>),
+    Rehearse(Box<crate::tools::rehearse::RehearseArgs>),
     /// Print a shell completion script
     #[command(after_help = examples::COMPLETIONS)]
     Completions {
@@ -331,8 +331,10 @@ fn on_runtime<T>(work: impl Future<Output = T>) -> Result<T, Failure> {
     Ok(runtime.block_on(work))
 }
 
-/// Runs the selected command and returns the process's exit code.
-pub(crate) fn run(cli: Cli) -> ExitCode {
+/// Runs the command that the process's arguments select, and returns the exit code.
+pub fn main() -> ExitCode {
+    // `parse` exits by itself, with 0 after help and 2 after a usage error.
+    let cli = Cli::parse();
     let env = Env::of_process();
     let outcome = match cli.command {
         Command::Node(args) => service::node(&args, &env).map_err(Failure),
@@ -369,10 +371,10 @@ pub(crate) fn run(cli: Cli) -> ExitCode {
         Command::Top(args) => top::run(&args, &env),
         Command::Completions { shell } => completions::run(shell),
         Command::Man { dir } => completions::manual(&dir),
-        Command::Dev(args) => return callring::tools::dev::run(&args),
-        Command::Demo(args) => return callring::tools::demo::run(&args),
-        Command::Rehearse(args) => return callring::tools::rehearse::run(&args),
-        Command::TestCall(args) => return callring::tools::test_call::run(&args, &env),
+        Command::Dev(args) => return crate::tools::dev::run(&args),
+        Command::Demo(args) => return crate::tools::demo::run(&args),
+        Command::Rehearse(args) => return crate::tools::rehearse::run(&args),
+        Command::TestCall(args) => return crate::tools::test_call::run(&args, &env),
         Command::Store(command) => store::run(&command),
         Command::Config(command) => config::run(&command, &env),
     };

@@ -1,9 +1,9 @@
 //! `callring peers`: lists trunks and other configured peers with their cluster-wide state, and
 //! drains their servers.
 
-use callring::admin::Client;
-use callring::admin::api::{DetailedPeer, PeerServer, PeerServersResponse, PeerState};
-use callring::config::Env;
+use crate::admin::Client;
+use crate::admin::api::{DetailedPeer, PeerServer, PeerServersResponse, PeerState};
+use crate::config::Env;
 
 use super::table::{Table, age};
 use super::watch::{Page, WatchArgs};

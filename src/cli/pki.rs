@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use crate::RevocationReport;
+use crate::admin::Client;
+use crate::config::Env;
 use bytes::Bytes;
-use callring::RevocationReport;
-use callring::admin::Client;
-use callring::config::Env;
 use callring_runtime::pki::{self, CA_PEM, CLUSTER_KEY, REVOKED};
 
 use super::{Outcome, Query, examples, output};

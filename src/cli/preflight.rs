@@ -1,9 +1,9 @@
 //! `callring preflight`: reports what would stop a node from starting here and how to fix it. The
 //! exit code is 1 if a check fails.
 
-use callring::config::Env;
-use callring::preflight::{self, Finding, Level};
-use callring::service::Settings;
+use crate::config::Env;
+use crate::preflight::{self, Finding, Level};
+use crate::service::Settings;
 
 use super::{Failure, Outcome, output};
 

@@ -1,10 +1,8 @@
 //! `callring registrations` and `unregister`: list and remove the registrar's bindings.
 
-use callring::admin::Client;
-use callring::admin::api::{
-    Registration, RegistrationsResponse, Subscription, SubscriptionsResponse,
-};
-use callring::config::Env;
+use crate::admin::Client;
+use crate::admin::api::{Registration, RegistrationsResponse, Subscription, SubscriptionsResponse};
+use crate::config::Env;
 use serde_json::Value;
 
 use super::table::{Table, age};
@@ -137,7 +135,7 @@ fn render_subscriptions(subscriptions: &[Subscription]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use callring::admin::api::Contact;
+    use crate::admin::api::Contact;
 
     use super::*;
 

@@ -1,9 +1,9 @@
 //! `callring reload`: makes a node, or all members, reread the configuration, certificates and
 //! users without interrupting calls or connections.
 
+use crate::admin::api::{ClusterReloaded, Reloaded};
+use crate::config::Env;
 use bytes::Bytes;
-use callring::admin::api::{ClusterReloaded, Reloaded};
-use callring::config::Env;
 
 use super::{Outcome, Query, fail_with_all, output};
 

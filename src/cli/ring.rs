@@ -1,9 +1,9 @@
 //! `callring ring`: shows each member's share of the hash ring, and the members selected for a call
 //! key.
 
-use callring::admin::Client;
-use callring::admin::api::RingResponse;
-use callring::config::Env;
+use crate::admin::Client;
+use crate::admin::api::RingResponse;
+use crate::config::Env;
 use callring_proto::base::ids::CallId;
 
 use super::table::Table;

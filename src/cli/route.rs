@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use callring::admin::Client;
-use callring::config::Env;
+use crate::admin::Client;
+use crate::config::Env;
 use callring_apps::routing::{DryRun, DryRunTarget, RouteLabel, TestCall};
 
 use super::table::escape_controls;

@@ -1,8 +1,8 @@
 //! `callring safe-to-stop`: checks whether stopping the queried node now, even with SIGKILL, would
 //! lose an answered call. The exit code gives the result.
 
-use callring::admin::api::SafeToStop;
-use callring::config::Env;
+use crate::admin::api::SafeToStop;
+use crate::config::Env;
 
 use super::{Failure, Outcome, Query, output};
 

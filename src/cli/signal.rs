@@ -1,6 +1,6 @@
 //! `callring signal KEY JSON`: sends a signal to a call's application through any member.
 
-use callring::config::Env;
+use crate::config::Env;
 use callring_proto::base::ids::CallId;
 use serde_json::Value;
 

@@ -1,9 +1,9 @@
 //! `callring sources`: lists cluster-wide SIP traffic by source address, and bans or unbans a
 //! source.
 
-use callring::admin::Client;
-use callring::admin::api::{Source, SourcesResponse};
-use callring::config::Env;
+use crate::admin::Client;
+use crate::admin::api::{Source, SourcesResponse};
+use crate::config::Env;
 use serde_json::Value;
 
 use super::table::{Table, age};

@@ -1,8 +1,8 @@
 //! `callring status`: shows the cluster's health. The last lines list any problems and the commands
 //! that fix them.
 
-use callring::admin::api::{DetailedStatus, MissingRegistration, Status};
-use callring::config::Env;
+use crate::admin::api::{DetailedStatus, MissingRegistration, Status};
+use crate::config::Env;
 use callring_proto::base::escape::Escaped;
 
 use super::Outcome;

@@ -3,9 +3,9 @@
 
 use std::time::{Duration, Instant};
 
-use callring::admin::Client;
-use callring::admin::api::{Call, CallsResponse, Member, MembersResponse, Status};
-use callring::config::Env;
+use crate::admin::Client;
+use crate::admin::api::{Call, CallsResponse, Member, MembersResponse, Status};
+use crate::config::Env;
 use serde::Serialize;
 
 use super::members::{number, state};

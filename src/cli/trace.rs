@@ -13,11 +13,11 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use callring::admin::Client;
-use callring::admin::api::{CallResponse, TraceResponse, TracedCall};
-use callring::config::Env;
-use callring::trace::explain::sentence;
-use callring::trace::{Entry, EntryKind, LEASE, pcap};
+use crate::admin::Client;
+use crate::admin::api::{CallResponse, TraceResponse, TracedCall};
+use crate::config::Env;
+use crate::trace::explain::sentence;
+use crate::trace::{Entry, EntryKind, LEASE, pcap};
 use callring_proto::base::ids::CallId;
 use callring_proto::base::sort::DynSort as _;
 use callring_proto::io::Step;

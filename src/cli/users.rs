@@ -10,7 +10,7 @@ mod password;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use callring::config::Env;
+use crate::config::Env;
 use callring_proto::app::Users;
 use callring_proto::sip::Uri;
 use callring_proto::sip::digest::Hash;

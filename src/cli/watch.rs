@@ -7,7 +7,7 @@
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
-use callring::config::Env;
+use crate::config::Env;
 use serde::Serialize;
 
 use super::{Failure, Outcome, Query, output};
