@@ -143,8 +143,10 @@ pub mod apps {
     #[doc(inline)]
     pub use callring_apps::{Answer, AnswerOptions, B2bua};
 
-    /// What a [`Router`] returns to the [`B2bua`].
+    /// The routing and the hooks of the [`B2bua`].
     pub mod b2bua {
+        #[doc(inline)]
+        pub use callring_apps::b2bua::{BridgedCall, CallSide, HookedB2bua, HookedState, Hooks};
         #[doc(inline)]
         pub use callring_apps::routing::{
             AddressField, Balance, FailoverPolicy, HeaderPolicy, Plan, Redirects, Router, Transfers,

@@ -15,7 +15,8 @@
 //! 4. The features, such as `transfer`, `replaces`, `forking` and `in_dialog`. If the next target
 //!    is due, they return that to their caller.
 //! 5. `attempt`, which dials the targets and responds to the caller, and `replacement`.
-//! 6. This module, which dispatches the events, and `media_relay` and `auto_relay`, which wrap it.
+//! 6. This module, which dispatches the events, and `media_relay`, `auto_relay` and `hooks`, which
+//!    wrap it.
 
 mod attempt;
 mod auto_answer;
@@ -23,8 +24,10 @@ pub mod auto_relay;
 mod bridge;
 mod challenges;
 mod delayed_offer;
+mod duration_limit;
 mod forking;
 mod forwarding;
+pub(crate) mod hooks;
 mod in_dialog;
 mod legs;
 mod mark;
@@ -54,15 +57,17 @@ use callring_app::{
     TimerId,
 };
 
+pub use self::hooks::{BridgedCall, HookedB2bua, HookedState, Hooks};
 use self::mark::NO_MARK;
 use self::outcome::{Dispatch, NextTarget};
 use self::replaces::{LookupResult, LookupStart};
 pub use self::state::State;
+pub use crate::media::relay_session::CallSide;
 use crate::routing::dialler::forking::{UserBindings, log_push_failure};
 use crate::routing::{B2BUA_APP, Router};
 
 /// The timer IDs that the submodules use.
-const TIMERS: std::ops::RangeInclusive<TimerId> = reinvite::RETRY_TIMER..=silent_pbx::LIMIT_TIMER;
+const TIMERS: std::ops::RangeInclusive<TimerId> = reinvite::RETRY_TIMER..=duration_limit::TIMER;
 
 /// A back-to-back user agent that routes each incoming call and bridges the two legs.
 #[derive(Clone)]
@@ -86,95 +91,104 @@ impl B2bua {
         }
     }
 
-    /// Takes the steps that any event may have made due. Each checks the state for itself.
-    fn take_due_steps(&self, call: &mut Call<'_, State>) {
-        attempt::dial_transfer(&*self.router, call);
-        replacement::advance(call);
-        reinvite::sync_sdp(call, None);
+    /// Creates a B2BUA with state of its own, which `hooks` route, limit and account for.
+    #[must_use]
+    pub const fn with_hooks<H: Hooks>(hooks: H) -> HookedB2bua<H> {
+        HookedB2bua { hooks }
+    }
+}
+
+/// Takes the steps that any event may have made due. Each checks the state for itself.
+fn take_due_steps(router: &dyn Router, call: &mut Call<'_, State>) {
+    attempt::dial_transfer(router, call);
+    replacement::advance(call);
+    reinvite::sync_sdp(call, None);
+    duration_limit::start_if_answered(call);
+}
+
+fn handle_event(router: &dyn Router, call: &mut Call<'_, State>, event: Event) {
+    // A replacement by another call, or a redial of a lost server, takes its own events first.
+    if replacement::on_event(router, call, &event) == Dispatch::Consumed {
+        return;
+    }
+    if redial::on_event(router, call, &event) == Dispatch::Consumed {
+        return;
     }
 
-    fn handle_event(&self, call: &mut Call<'_, State>, event: Event) {
-        let router = &*self.router;
-        // A replacement by another call, or a redial of a lost server, takes its own events first.
-        if replacement::on_event(router, call, &event) == Dispatch::Consumed {
-            return;
+    match event {
+        Event::Request {
+            id,
+            message,
+            initial: true,
+        } => {
+            let route = router.route(&message, call.source());
+            attempt::on_invite(router, call, id, &message, route);
         }
-        if redial::on_event(router, call, &event) == Dispatch::Consumed {
-            return;
+        Event::Request { id, message, .. } if *message.method() == Method::Refer => {
+            on_refer(router, call, id, &message);
         }
-
-        match event {
-            Event::Request {
-                id,
-                message,
-                initial: true,
-            } => attempt::on_invite(router, call, id, &message),
-            Event::Request { id, message, .. } if *message.method() == Method::Refer => {
-                on_refer(router, call, id, &message);
+        Event::Request { id, message, .. } => {
+            if auto_answer::is_forbidden(router, call, &message) {
+                return call.respond(id, Reply::new(403));
             }
-            Event::Request { id, message, .. } => {
-                if auto_answer::is_forbidden(router, call, &message) {
-                    return call.respond(id, Reply::new(403));
-                }
-                in_dialog::forward(call, id, &message, None);
-            }
-            Event::Progress {
-                mark: NO_MARK,
-                message,
-            } => attempt::on_progress(router, call, &message),
-            Event::Response {
-                mark: NO_MARK,
-                method: Method::Invite,
-                message,
-            } if attempt::is_current_attempt(call) => {
-                attempt::on_final_response(router, call, message.as_ref());
-            }
-            Event::Response {
-                mark,
-                method,
-                message,
-            } => in_dialog::on_response(call, mark, &method, message.as_ref()),
-            Event::Ended { cause, message } => {
-                attempt::on_ended(router, call, cause, message.as_ref());
-            }
-            Event::Adopted => {
-                call.state.adoptions = call.state.adoptions.saturating_add(1);
-                in_dialog::on_adopted(call);
-                reinvite::on_adopted(call);
-                replaces::on_adopted(router, call);
-            }
-            Event::Ack { message } => in_dialog::on_ack(call, &message),
-            Event::Task { id, outcome } => on_task(router, call, id, outcome),
-            Event::Cancelled(id) => in_dialog::on_cancelled(call, id),
-            Event::Signal(body) => match replaces::on_signal(router, call, &body) {
-                Some(result) => on_dialog_found(router, call, result),
-                None => reinvite::on_signal(call, &body),
-            },
-            Event::Bindings {
-                user,
-                phones,
-                is_user,
-            } => {
-                let lookup = UserBindings {
-                    user: &user,
-                    user_exists: is_user,
-                    bindings: &phones,
-                };
-                if forking::on_bindings(router, call, lookup) == NextTarget::Due {
-                    attempt::dial_next_unless_cancelled(router, call);
-                }
-            }
-            Event::Timer(id) => on_timer(router, call, id),
-            // A UA has changed its SDP in an exchange that the core completed itself: in a PRACK,
-            // or in the response to a refresh.
-            Event::SdpChanged { message } => {
-                call.state.sdp_sync.reset();
-                if *message.method() == Method::Prack {
-                    delayed_offer::on_caller_answered(call);
-                }
-            }
-            _ => {}
+            in_dialog::forward(call, id, &message, None);
         }
+        Event::Progress {
+            mark: NO_MARK,
+            message,
+        } => attempt::on_progress(router, call, &message),
+        Event::Response {
+            mark: NO_MARK,
+            method: Method::Invite,
+            message,
+        } if attempt::is_current_attempt(call) => {
+            attempt::on_final_response(router, call, message.as_ref());
+        }
+        Event::Response {
+            mark,
+            method,
+            message,
+        } => in_dialog::on_response(call, mark, &method, message.as_ref()),
+        Event::Ended { cause, message } => {
+            attempt::on_ended(router, call, cause, message.as_ref());
+        }
+        Event::Adopted => {
+            call.state.adoptions = call.state.adoptions.saturating_add(1);
+            in_dialog::on_adopted(call);
+            reinvite::on_adopted(call);
+            replaces::on_adopted(router, call);
+        }
+        Event::Ack { message } => in_dialog::on_ack(call, &message),
+        Event::Task { id, outcome } => on_task(router, call, id, outcome),
+        Event::Cancelled(id) => in_dialog::on_cancelled(call, id),
+        Event::Signal(body) => match replaces::on_signal(router, call, &body) {
+            Some(result) => on_dialog_found(router, call, result),
+            None => reinvite::on_signal(call, &body),
+        },
+        Event::Bindings {
+            user,
+            phones,
+            is_user,
+        } => {
+            let lookup = UserBindings {
+                user: &user,
+                user_exists: is_user,
+                bindings: &phones,
+            };
+            if forking::on_bindings(router, call, lookup) == NextTarget::Due {
+                attempt::dial_next_unless_cancelled(router, call);
+            }
+        }
+        Event::Timer(id) => on_timer(router, call, id),
+        // A UA has changed its SDP in an exchange that the core completed itself: in a PRACK,
+        // or in the response to a refresh.
+        Event::SdpChanged { message } => {
+            call.state.sdp_sync.reset();
+            if *message.method() == Method::Prack {
+                delayed_offer::on_caller_answered(call);
+            }
+        }
+        _ => {}
     }
 }
 
@@ -223,6 +237,7 @@ fn on_timer(router: &dyn Router, call: &mut Call<'_, State>, id: TimerId) {
                 attempt::on_progress_timeout(router, call);
             }
         }
+        duration_limit::TIMER => duration_limit::on_timer(call),
         transfer::RELEASE_TIMER => transfer::on_release_timer(call),
         in_dialog::OVERDUE_TIMER => in_dialog::on_overdue(call),
         reinvite::RETRY_TIMER => reinvite::on_retry(call),
@@ -272,11 +287,7 @@ impl App for B2bua {
     }
 
     fn redial_targets<'s>(&self, state: &'s State, leg: LegId) -> Option<&'s [String]> {
-        if leg == state.caller {
-            return None;
-        }
-        let redial = state.redial.as_ref()?;
-        Some(redial.schedule.remaining_targets())
+        state.redial_targets(leg)
     }
 
     fn name(&self) -> &'static str {
@@ -284,7 +295,7 @@ impl App for B2bua {
     }
 
     fn on_event(&self, call: &mut Call<'_, State>, event: Event) {
-        self.handle_event(call, event);
-        self.take_due_steps(call);
+        handle_event(&*self.router, call, event);
+        take_due_steps(&*self.router, call);
     }
 }

@@ -8,12 +8,14 @@
 //! | Module | Encodes | A new field goes into |
 //! |---|---|---|
 //! | `b2bua` | the state of the B2BUA | a tagged field |
+//! | `hooks` | what precedes the user's state in a B2BUA with hooks | a tagged field |
 //! | `relay` | the states of relayed calls, and their requests to the engine | a tagged field |
 //! | `media` | media steps, their results, uploads and exits from rooms | a tagged field |
 //! | `remote` | the state of a webhook application | the JSON that follows the layout |
 //! | `routing` | parts of forking and of the header policy | the state that contains them |
 
 mod b2bua;
+mod hooks;
 mod media;
 mod relay;
 mod remote;

@@ -41,6 +41,7 @@ reasons! {
     Declined = "declined", "the callee declined the call";
     Rejected = "rejected", "the call was rejected";
     NoAnswer = "no_answer", "the callee rang until the ring timeout";
+    DurationLimit = "duration_limit", "the call reached the limit on its duration";
     NoResponse = "no_response", "the callee did not respond to the INVITE in time";
     Unreachable = "unreachable",
         "the target's name did not resolve, it is in a Retry-After period, or the INVITE could \
@@ -109,6 +110,7 @@ impl Reason {
                 | Self::Busy
                 | Self::Declined
                 | Self::NoAnswer
+                | Self::DurationLimit
                 | Self::Challenged
         )
     }

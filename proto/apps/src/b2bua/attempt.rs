@@ -40,7 +40,7 @@ use crate::routing::dialog_id::USER_TO_USER;
 use crate::routing::dialog_lookup::FoundDialog;
 use crate::routing::identity::{Party, Trust};
 use crate::routing::route_webhook::RouteResponse;
-use crate::routing::{FailoverPolicy, Router, peers, route_webhook};
+use crate::routing::{FailoverPolicy, Plan, Router, peers, route_webhook};
 
 /// How often a target is dialled again because the call's owner failed while it was ringing.
 const TAKEOVER_RETRIES_MAX: u8 = 3;
@@ -49,8 +49,14 @@ const REPLACES_RING_MS_MIN: u64 = 1_000;
 /// Fires when the current server has sent no response but 100 for the route's progress timeout.
 pub(super) const PROGRESS_TIMER: TimerId = 10;
 
-/// Routes the caller's initial INVITE, and starts to dial.
-pub(super) fn on_invite(router: &dyn Router, call: &mut Call<'_>, id: RequestId, invite: &Message) {
+/// Starts to dial for the caller's initial INVITE, or rejects it. `route` is the routing decision.
+pub(super) fn on_invite(
+    router: &dyn Router,
+    call: &mut Call<'_>,
+    id: RequestId,
+    invite: &Message,
+    route: Result<Plan, Reply>,
+) {
     call.state.caller = call.leg();
 
     // RFC 3261 16.3: reject a request whose Max-Forwards is exhausted.
@@ -67,7 +73,7 @@ pub(super) fn on_invite(router: &dyn Router, call: &mut Call<'_>, id: RequestId,
         call.push_command(Command::NameRoute(name));
     }
 
-    let plan = match router.route(invite, source) {
+    let plan = match route {
         Ok(plan) => plan,
         Err(rejection) => {
             // An INVITE with Replaces or Join needs no route: it follows the call that it names.
@@ -93,8 +99,10 @@ pub(super) fn on_invite(router: &dyn Router, call: &mut Call<'_>, id: RequestId,
         return call.respond(id, rejection);
     }
 
+    call.state.max_duration = plan.max_duration.or(call.state.max_duration);
     let task = plan::apply_plan(router, call, plan, invite, source, invite);
-    call.state.is_looped_back = call.is_looped_back();
+    // Hooks may route the call in a later event, which does not show the loop.
+    call.state.is_looped_back |= call.is_looped_back();
     if replaces::start_lookup(router, call, id, invite) == LookupStart::Skipped {
         start_route(router, call, invite, task);
     }

@@ -378,12 +378,12 @@ impl Handler<'_> {
         let deferred = relay_queue::release(&mut self.call);
         self.drop_unusable_redial_targets();
 
-        let (b2bua, router) = (&self.relay.0, self.router);
+        let router = self.router;
         self.run_direct(|call| {
             if let Some(deferred) = deferred {
                 media_relay::redeliver(router, call, deferred);
             }
-            b2bua.take_due_steps(call);
+            super::take_due_steps(router, call);
         });
     }
 

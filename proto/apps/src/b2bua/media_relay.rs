@@ -127,7 +127,7 @@ impl Relay {
         let mut state = State::default();
         let mut commands = Vec::new();
         let mut trial = Call::new(call.context(), &mut state, &mut commands);
-        self.b2bua().handle_event(&mut trial, invite);
+        super::handle_event(self.router(), &mut trial, invite);
 
         let is_rejected = matches!(commands.last(), Some((_, Command::Respond(..))));
         if !is_rejected {
@@ -236,7 +236,7 @@ impl Relay {
         }
 
         with_b2bua(self.router(), call, |call| {
-            self.b2bua().handle_event(call, event);
+            super::handle_event(self.router(), call, event);
         });
     }
 
@@ -290,7 +290,8 @@ impl Relay {
                 let mut context = call.context();
                 context.is_looped_back = is_looped_back;
                 let mut inner = Call::new(context, &mut call.state.b2bua, &mut commands);
-                attempt::on_invite(self.router(), &mut inner, id, &invite);
+                let route = self.router().route(&invite, inner.source());
+                attempt::on_invite(self.router(), &mut inner, id, &invite, route);
                 relay_queue::intercept(self.router(), &mut call, commands);
             }
             (Some(deferred), _) => with_b2bua(self.router(), &mut call, |call| {

@@ -183,9 +183,14 @@ struct Signal {
 #[serde(deny_unknown_fields)]
 struct EmptyObject {}
 
+/// Returns whether `body` is the signal that starts a renegotiation.
+pub(super) fn is_signal(body: &[u8]) -> bool {
+    serde_json::from_slice::<Signal>(body).is_ok()
+}
+
 /// Starts a renegotiation if `body` is the signal for one, and none is in progress.
 pub(super) fn on_signal(call: &mut Call<'_>, body: &[u8]) {
-    if serde_json::from_slice::<Signal>(body).is_ok() && call.state.renegotiation.is_none() {
+    if is_signal(body) && call.state.renegotiation.is_none() {
         renegotiate(call);
     }
 }

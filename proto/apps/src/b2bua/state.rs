@@ -1,6 +1,8 @@
 //! The replicated state of a B2BUA call. `stored::b2bua` defines its encoding, in which the order
 //! of the fields and variants of the other types here is fixed.
 
+use std::time::Duration;
+
 use callring_app::{EndedBy, LegId, Message, Reason, Reply, RequestId};
 use callring_base::cdr::CdrTransfer;
 use serde::{Deserialize, Serialize};
@@ -47,6 +49,8 @@ pub struct State {
     pub(crate) takeover_retries: u8,
     /// The route's ring timeout. `ringing::timeout` derives that of each target.
     pub(crate) ring_ms: u64,
+    /// The limit on the call's duration, until the answer starts its timer.
+    pub(crate) max_duration: Option<Duration>,
     /// The best failure response so far (RFC 3261 16.7).
     pub(crate) best_failure: Option<Reply>,
     /// Forwarded requests that await a response from the other leg.
@@ -185,6 +189,12 @@ impl State {
     pub(super) fn set_internal_target(&mut self, target: InternalTarget) {
         self.internal_target = Some(Box::new(target));
         self.redial = None;
+    }
+
+    /// See [`callring_app::App::redial_targets`].
+    pub(super) fn redial_targets(&self, leg: LegId) -> Option<&[String]> {
+        let redial = self.redial.as_ref().filter(|_| leg != self.caller)?;
+        Some(redial.schedule.remaining_targets())
     }
 
     pub(super) fn transfer(&self) -> Option<&Transfer> {

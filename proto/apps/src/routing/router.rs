@@ -44,6 +44,8 @@ pub struct Plan {
     pub targets: Vec<String>,
     /// The ring timeout per target, or [`Plan::DEFAULT_RING_TIMEOUT`].
     pub ring_timeout: Duration,
+    /// How long after the answer callring hangs up the call. A transfer does not change it.
+    pub max_duration: Option<Duration>,
     /// Whether this is an emergency call, which no peer's limit or health keeps from being dialled.
     pub is_emergency: bool,
     /// The relative probability that each target is tried first. The remaining targets are drawn in
@@ -78,6 +80,7 @@ impl Default for Plan {
         Self {
             targets: Vec::new(),
             ring_timeout: Self::DEFAULT_RING_TIMEOUT,
+            max_duration: None,
             is_emergency: false,
             weights: Vec::new(),
             balance: Balance::default(),

@@ -9,6 +9,7 @@ mod endpoint;
 mod events;
 mod executed_transfers;
 mod failover;
+mod hooks;
 mod identity;
 mod interop;
 mod pbx;

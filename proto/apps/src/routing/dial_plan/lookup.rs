@@ -276,6 +276,7 @@ impl DialPlan {
             source,
         };
         let mut plan = Plan {
+            max_duration: None,
             targets: self.targets(route, &variables)?,
             ring_timeout: route.ring_timeout,
             is_emergency: route.is_emergency,

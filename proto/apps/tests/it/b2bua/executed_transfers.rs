@@ -4,6 +4,7 @@ mod application;
 mod defaults;
 mod farm;
 mod faults;
+mod hooks;
 mod joined_calls;
 mod office;
 mod rights;

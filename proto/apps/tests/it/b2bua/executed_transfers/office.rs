@@ -20,6 +20,7 @@ use callring_testkit::{
 };
 
 use super::application;
+use super::hooks::Metered;
 use crate::b2bua::endpoint::Endpoint;
 use crate::b2bua::peers::route_to;
 use crate::b2bua::relayed::{execute, host, sdp};
@@ -52,6 +53,8 @@ pub(super) struct Setup {
     /// Whether the carrier is no peer.
     pub(super) omits_carrier: bool,
     pub(super) redirects: Redirects,
+    /// If set, hooks route the calls, and give them this limit on their duration.
+    pub(super) max_duration: Option<Duration>,
     /// If set, a webhook application with these patterns serves the calls.
     pub(super) dial_to: Option<&'static [&'static str]>,
 }
@@ -128,7 +131,10 @@ impl Setup {
                 let app = B2bua::new(plan);
                 Apps::from(Relay(app.clone())).with(app)
             }
-            None => B2bua::new(plan).into(),
+            None => match self.max_duration {
+                Some(limit) => B2bua::with_hooks(Metered { plan, limit }).into(),
+                None => B2bua::new(plan).into(),
+            },
         };
         if self.has_registrar {
             let line = |user| format!("{user}:{REALM}:{}\n", Hash::Md5.secret(user, REALM, user));
