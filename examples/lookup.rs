@@ -3,7 +3,6 @@
 //! response is applied.
 #![allow(clippy::print_stdout)]
 
-use callring::tasks::post;
 use callring::{App, Call, Event, Media, Node, NodeConfig, Reply, Task, TaskOutcome};
 use serde_json::{Value, json};
 use std::{error::Error, time::Duration};
@@ -51,8 +50,9 @@ impl App for CallScreener {
             } => {
                 let caller = message.header_named("From").unwrap_or_default();
                 let query = json!({ "from": caller, "to": message.request_uri() });
-                let payload = post::payload(&self.url, query.to_string().into_bytes());
-                let task = Task::new(post::NAME, payload).timeout(Duration::from_secs(3));
+                // The response is of no use once the caller has hung up.
+                let task = Task::post(&self.url, &query).best_effort();
+                let task = task.timeout(Duration::from_secs(3));
                 call.run_task(LOOKUP, task);
             }
             Event::Task {

@@ -78,11 +78,11 @@ pub mod trace;
 #[doc(inline)]
 pub use callring_proto::app::{
     App, AppSelection, Apps, BadLogin, BadUsers, Binding, BoxError, Call, CdrSink, Choose, Dial,
-    Dialog, EndCause, EndedBy, Event, HangupOptions, InDialogRequest, LegId, Login, Message,
-    Method, MinorityPolicy, OriginateError, OutOfDialogRoute, Outcome, PeerLimitExceeded, PeerName,
-    PeerRules, PlacementHint, Reason, RedialStage, RegistrarUrls, RegistrationLimits, Reliability,
-    Reply, RequestId, SharedName, SharedRecord, SharedVersion, SignalError, SignalRejection,
-    Source, Task, TaskError, TaskId, TaskOutcome, TaskRun, TimerId, Users,
+    Dialog, EndCause, EndedBy, Event, HangupOptions, HttpRequest, InDialogRequest, LegId, Login,
+    Message, Method, MinorityPolicy, OriginateError, OutOfDialogRoute, Outcome, PeerLimitExceeded,
+    PeerName, PeerRules, PlacementHint, Reason, RedialStage, RegistrarUrls, RegistrationLimits,
+    Reliability, Reply, RequestId, SharedName, SharedRecord, SharedVersion, SignalError,
+    SignalRejection, Source, Task, TaskError, TaskId, TaskOutcome, TaskRun, TimerId, Users,
 };
 #[doc(inline)]
 pub use callring_proto::base::ids::CallId;

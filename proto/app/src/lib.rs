@@ -26,7 +26,7 @@ pub use callring_base::error::{BoxError, OriginateError, SignalError, SignalReje
 pub use callring_base::minority::MinorityPolicy;
 pub use callring_base::peer::{PeerName, PeerRules};
 pub use callring_base::reason::{EndedBy, Outcome, Reason};
-pub use callring_base::task::{Task, TaskError, TaskId, TaskOutcome, TaskRun};
+pub use callring_base::task::{HttpRequest, Task, TaskError, TaskId, TaskOutcome, TaskRun};
 pub use callring_sip::dialog::Dialog;
 pub use callring_sip::digest::{BadLogin, Login};
 pub use callring_sip::effect::{EndCause, LegId, RequestId};

@@ -2,13 +2,18 @@
 //! stored in the call's record. After a failover, the call's next owner therefore restarts the
 //! task.
 
+mod http;
+
 use std::fmt;
+use std::hash::Hasher as _;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use siphasher::sip::SipHasher13;
 
+pub use self::http::{HttpRequest, Post};
 use super::ids::CallId;
 use super::limits::{STATE_TASK_BYTES_MAX, TASK_BYTES_MAX, TASKS_PER_CALL_MAX};
 
@@ -19,8 +24,13 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// Identifies an application's task within a call.
 pub type TaskId = u16;
 
+/// The number of a task that a call's last event has started is this plus the task's ID. Owners
+/// that have run different tasks before, as the sides of a partition have, thus agree on it.
+#[doc(hidden)]
+pub const FINAL_NUMBERS: u32 = 1 << 31;
+
 /// Work that an application wants executed outside the core.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Task {
     /// The name under which the task function was registered.
     pub name: String,
@@ -31,6 +41,23 @@ pub struct Task {
     /// See [`Task::of_state`].
     #[doc(hidden)]
     pub of_state: bool,
+    /// See [`Task::best_effort`].
+    #[doc(hidden)]
+    pub is_best_effort: bool,
+    /// Why the task could not be built. Such a task fails without a run.
+    #[doc(hidden)]
+    pub error: Option<Box<str>>,
+}
+
+/// Omits the payload, which may contain credentials.
+impl fmt::Debug for Task {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Task")
+            .field("name", &self.name)
+            .field("payload_bytes", &self.payload.len())
+            .field("timeout", &self.timeout)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Task {
@@ -42,6 +69,8 @@ impl Task {
             payload: payload.into(),
             timeout: TIMEOUT,
             of_state: false,
+            is_best_effort: false,
+            error: None,
         }
     }
 
@@ -65,15 +94,18 @@ impl Task {
         }
     }
 
-    /// Creates a task that posts `body` to `url` as JSON and returns the body of a 2xx response. It
-    /// runs the built-in function [`Post::NAME`].
+    /// Marks the task as one that cannot run, unless it has an earlier reason.
+    fn invalid(mut self, reason: String) -> Self {
+        self.error.get_or_insert(reason.into());
+        self
+    }
+
+    /// Makes this a task that is of little use once its call has ended, such as a lookup. It is
+    /// then not retried, and its call is not kept for it.
     #[must_use]
-    pub fn post(url: &str, body: &impl Serialize) -> Self {
-        let post = Post {
-            url: url.to_owned(),
-            body: serde_json::to_vec(body).unwrap_or_default(),
-        };
-        Self::new(Post::NAME, post.payload())
+    pub fn best_effort(mut self) -> Self {
+        self.is_best_effort = true;
+        self
     }
 
     /// Sets the timeout of one run.
@@ -90,40 +122,31 @@ impl Task {
     }
 }
 
-/// The payload of the built-in HTTP POST task.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Post {
-    /// The URL to post to.
-    pub url: String,
-    /// The JSON request body.
-    #[serde(with = "serde_bytes")]
-    pub body: Vec<u8>,
-}
-
-impl Post {
-    /// The name of the task function.
-    pub const NAME: &'static str = "http-post";
-
-    /// Serialises this as a task payload.
-    #[must_use]
-    pub fn payload(&self) -> Bytes {
-        postcard::to_stdvec(self)
-            .expect("writing to a Vec cannot fail")
-            .into()
-    }
-
-    /// Deserialises a task payload. Returns `None` if it is not a `Post`.
-    #[must_use]
-    pub fn read(payload: &[u8]) -> Option<Self> {
-        postcard::from_bytes(payload).ok()
-    }
+/// What has started a task, with the data that its idempotency key needs.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TaskOrigin {
+    /// A call's application.
+    Call {
+        /// Identifies the idempotent originate request that has created the call, if any. The key
+        /// of such a call recurs when a later request has the same identifier.
+        ticket: Option<u64>,
+    },
+    /// A [`Periodic`] task.
+    Periodic {
+        /// See [`PeriodicRun::series`].
+        series: u32,
+    },
+    /// The shard itself, as for a push notification. The numbers of these tasks recur, so their
+    /// requests have no idempotency key.
+    Shard,
 }
 
 /// One run of a task, for the runtime to start.
 ///
 /// Tasks run at least once, and runs may overlap because a partitioned owner does not know that it
-/// has been replaced. Use `number` and `epoch` to fence external side effects (PROTOCOL.md rule
-/// 24).
+/// has been replaced. Use [`TaskRun::idempotency_key`] to apply a side effect once, and `epoch` to
+/// fence an outdated run (PROTOCOL.md rule 24).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TaskRun {
     /// The key of the call or periodic task.
@@ -135,6 +158,39 @@ pub struct TaskRun {
     pub epoch: u32,
     /// What to run.
     pub task: Task,
+    #[doc(hidden)]
+    pub origin: TaskOrigin,
+}
+
+impl TaskRun {
+    /// Returns a string of at most 64 ASCII characters that identifies the task. It is the same in
+    /// every run of that task, on any node, and differs for other tasks and other calls. It begins
+    /// with [`TaskRun::key`].
+    ///
+    /// If both sides of a partition serve a call, each numbers its tasks by itself. Their tasks
+    /// then have the same key only if number, function and payload are the same. For a task of the
+    /// call's last event, the ID and the function are enough, so a call is charged once even if the
+    /// sides disagree on its duration.
+    #[must_use]
+    pub fn idempotency_key(&self) -> String {
+        // Members of different releases must compute the same key.
+        let Self { key, number, .. } = self;
+        let ticket = match self.origin {
+            TaskOrigin::Periodic { series } => return format!("{key}-{number:x}-{series:08x}"),
+            TaskOrigin::Call { ticket } => ticket,
+            TaskOrigin::Shard => None,
+        };
+
+        let mut digest = SipHasher13::new();
+        digest.write(&ticket.unwrap_or(0).to_be_bytes());
+        digest.write(self.task.name.as_bytes());
+        // A payload that is built from the state may differ between runs.
+        if *number < FINAL_NUMBERS && !self.task.of_state {
+            digest.write(&[0]);
+            digest.write(&self.task.payload);
+        }
+        format!("{key}-{number:x}-{:016x}", digest.finish())
+    }
 }
 
 /// A periodic task that belongs to no call. One member runs it for the whole cluster.
@@ -211,7 +267,7 @@ pub type TaskOutcome = Result<Bytes, TaskError>;
 /// Why a task has no result.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum TaskError {
-    /// The function returned an error or panicked.
+    /// The function returned an error or panicked, or the task is invalid.
     #[error("{0}")]
     Failed(String),
     /// The run timed out.

@@ -13,7 +13,7 @@ use callring_app::Apps;
 use callring_base::cdr::{CdrReceipt, CdrSink};
 use callring_base::ids::CallId;
 use callring_base::limits::CDRS_PENDING_MAX;
-use callring_base::task::{Task, TaskOutcome, TaskRun};
+use callring_base::task::{Task, TaskOrigin, TaskOutcome, TaskRun};
 use callring_base::time::{Duration, Instant};
 
 use super::common::{QueuedCdr, RunId};
@@ -226,6 +226,7 @@ impl CdrQueue {
                 number: queue.number,
                 epoch: sink as u32,
                 task: Task::new(sink.function(), payload).timeout(TIMEOUT),
+                origin: TaskOrigin::Shard,
             }));
         }
     }

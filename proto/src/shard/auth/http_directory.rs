@@ -12,7 +12,7 @@ use bytes::Bytes;
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
 use callring_base::limits::CONTACTS_MAX;
-use callring_base::task::{Task, TaskOutcome, TaskRun};
+use callring_base::task::{Task, TaskOrigin, TaskOutcome, TaskRun};
 use callring_base::time::Duration;
 use callring_sip::digest::Hash;
 use callring_sip::htdigest::Ha1;
@@ -243,6 +243,7 @@ impl Directory {
             number: self.last_task_number,
             epoch: 0,
             task: Task::post(&self.url, query).timeout(TIMEOUT),
+            origin: TaskOrigin::Shard,
         }));
         LookupStatus::Pending
     }

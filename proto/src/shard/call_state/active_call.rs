@@ -211,8 +211,12 @@ impl ActiveCall {
 
     /// Returns whether an idempotent originate request created the call.
     pub(crate) fn is_from_idempotent_request(&self) -> bool {
-        let lingering = self.lingering.as_ref();
-        lingering.is_some_and(|lingering| lingering.ticket.is_some())
+        self.ticket().is_some()
+    }
+
+    /// Identifies the idempotent originate request that has created the call, if any.
+    pub(crate) fn ticket(&self) -> Option<u64> {
+        self.lingering.as_ref()?.ticket
     }
 
     /// Restores a call from a snapshot that was taken `age` ago.

@@ -94,7 +94,9 @@ impl Tasks {
 
     pub(crate) fn add(&mut self, id: TaskId, task: Task) {
         self.cancel(id);
-        if self.open.len() >= TASKS_PER_CALL_MAX {
+        if let Some(reason) = task.error {
+            self.reject(id, &task.name, TaskError::Failed(reason.into()));
+        } else if self.open.len() >= TASKS_PER_CALL_MAX {
             self.reject(id, &task.name, TaskError::TooMany);
         } else if task.size() > TASK_BYTES_MAX {
             self.reject(id, &task.name, TaskError::TooLarge);

@@ -13,7 +13,7 @@ use callring_base::flow::Flow;
 use callring_base::ids::CallId;
 use callring_base::limits::HELD_OUTPUTS_PER_CALL_MAX;
 use callring_base::reason::{EndedBy, Reason};
-use callring_base::task::{TaskOutcome, TaskRun};
+use callring_base::task::{TaskOrigin, TaskOutcome, TaskRun};
 use callring_base::time::Instant;
 use callring_sip::call::ResponseDisposition;
 use callring_sip::dialog::{DialogState, has_sdp};
@@ -417,6 +417,7 @@ impl CallsHandler<'_> {
         };
 
         let runner = self.runner(key);
+        let ticket = runner.as_ref().and_then(|runner| runner.call.ticket());
         let Some(task) = runner.and_then(|mut runner| runner.with_payload(id, task)) else {
             return self.drive(key, Trigger::Input, now);
         };
@@ -426,6 +427,7 @@ impl CallsHandler<'_> {
             number,
             epoch,
             task,
+            origin: TaskOrigin::Call { ticket },
         }));
         if self.finish_run(key, now) == Drive::Again {
             self.drive(key, Trigger::Input, now);

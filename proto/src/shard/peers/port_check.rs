@@ -12,7 +12,7 @@ use callring_app::PeerTable;
 use callring_base::flow::Transport;
 use callring_base::ids::CallId;
 use callring_base::peer::{PORT_CHECK_TASK, TCP_PORT_CHECK_TASK};
-use callring_base::task::{Task, TaskRun};
+use callring_base::task::{Task, TaskOrigin, TaskRun};
 
 /// The key of the tasks that check a port. It cannot be that of a call, because no call's key has
 /// the nonce 0.
@@ -45,5 +45,6 @@ pub(crate) fn check_port(cx: &mut ShardContext, address: SocketAddr) {
         number: 0,
         epoch: 0,
         task: port_check(&cx.peers, address),
+        origin: TaskOrigin::Shard,
     }));
 }

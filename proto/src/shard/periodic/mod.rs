@@ -8,7 +8,7 @@
 mod progress;
 
 use callring_base::ids::{CallId, TASK};
-use callring_base::task::{Periodic, PeriodicRun, TaskError, TaskRun};
+use callring_base::task::{Periodic, PeriodicRun, TaskError, TaskOrigin, TaskRun};
 use callring_base::time::{Duration, Instant, millis};
 use callring_cluster::named_record::AgedState;
 use callring_cluster::wire::Ending;
@@ -204,6 +204,9 @@ impl Schedule {
             number,
             epoch,
             task,
+            origin: TaskOrigin::Periodic {
+                series: progress.series,
+            },
         }));
     }
 

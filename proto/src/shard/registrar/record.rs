@@ -11,7 +11,7 @@
 use bytes::Bytes;
 use callring_base::ids::CallId;
 use callring_base::limits::HELD_OUTPUTS_PER_CALL_MAX;
-use callring_base::task::{Task, TaskRun};
+use callring_base::task::{Task, TaskOrigin, TaskRun};
 use callring_base::time::{Instant, millis};
 use callring_cluster::named_record::{AgedState, NamedRecordMerge};
 use callring_cluster::wire::Ending;
@@ -89,6 +89,7 @@ pub(super) fn try_run_task(
         number,
         epoch,
         task,
+        origin: TaskOrigin::Shard,
     };
     try_hold(cx, key, GatedOutput::Run(run.into()), now)
 }

@@ -8,6 +8,9 @@ use crate::shard::call_state::Tasks;
 
 /// Prefixes the name of a task whose payload is built from the application's state.
 const PAYLOAD_FROM_STATE: char = '\0';
+/// Marks the number of a best-effort task. The record of a call that does not linger cannot have
+/// extension fields, and a member that does not know this bit keeps it as part of the number.
+const BEST_EFFORT: u32 = 1 << 30;
 
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct StoredTasks {
@@ -28,7 +31,11 @@ struct StoredTask {
 impl From<&Tasks> for StoredTasks {
     fn from(tasks: &Tasks) -> Self {
         let unfinished = tasks.unfinished().map(|(number, id, task)| StoredTask {
-            number,
+            number: if task.is_best_effort {
+                number | BEST_EFFORT
+            } else {
+                number
+            },
             id,
             name: if task.of_state {
                 format!("{PAYLOAD_FROM_STATE}{}", task.name)
@@ -56,8 +63,10 @@ impl From<StoredTasks> for Tasks {
                 of_state: stored.name.starts_with(PAYLOAD_FROM_STATE),
                 payload: stored.payload.into(),
                 timeout: Duration::from_millis(u64::from(stored.timeout_ms)),
+                is_best_effort: stored.number & BEST_EFFORT != 0,
+                error: None,
             };
-            (stored.number, stored.id, task)
+            (stored.number & !BEST_EFFORT, stored.id, task)
         });
         Self::restore(tasks.next_number, unfinished)
     }

@@ -18,7 +18,9 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{Either, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{Builder, SendRequest};
-use hyper::header::{AUTHORIZATION, HOST, HeaderValue, PROXY_AUTHORIZATION, USER_AGENT};
+use hyper::header::{
+    AUTHORIZATION, HOST, HeaderName, HeaderValue, PROXY_AUTHORIZATION, USER_AGENT,
+};
 use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
@@ -110,8 +112,7 @@ impl PooledConnection {
         let mut request = Request::builder()
             .method(method)
             .uri(&url.path)
-            .header(HOST, &url.authority)
-            .header(USER_AGENT, HeaderValue::from_static(agent));
+            .header(HOST, &url.authority);
 
         if let Some(proxy) = &self.proxy {
             // A proxy needs the whole URL (RFC 9112 3.2.2).
@@ -121,11 +122,16 @@ impl PooledConnection {
             }
         }
 
-        let has_own_authorization = content
-            .headers
-            .iter()
-            .any(|(name, _)| name == AUTHORIZATION.as_str());
-        if !has_own_authorization && let Some(authorization) = authorization {
+        let has_own = |wanted: HeaderName| {
+            let mut names = content.headers.iter().map(|(name, _)| name);
+            names.any(|name| name == wanted.as_str())
+        };
+        if !has_own(USER_AGENT) {
+            request = request.header(USER_AGENT, HeaderValue::from_static(agent));
+        }
+        if !has_own(AUTHORIZATION)
+            && let Some(authorization) = authorization
+        {
             request = request.header(AUTHORIZATION, authorization);
         }
         for (name, value) in content.headers {

@@ -26,6 +26,7 @@ pub use self::response::describe_response;
 #[cfg(feature = "server")]
 pub use self::response::retry_after;
 pub use self::settings::SharedHttpSettings;
+pub(crate) use self::settings::redact_credentials;
 pub use self::url::Url;
 #[cfg(feature = "server")]
 pub use self::{

@@ -92,17 +92,26 @@ impl HttpSettings {
 
     /// Cuts `body` off where it repeats a credential, so that it can be logged.
     pub fn redact<'a>(&self, body: &'a [u8]) -> Cow<'a, [u8]> {
-        let find = |entry: &UrlSettings| {
-            let value = entry.authorization.as_deref()?;
-            let credential = value.split_once(' ').map_or(value, |(_, rest)| rest.trim());
-            let start = credential.as_bytes().chunks(RECOGNISED_BYTES).next()?;
-            body.windows(start.len()).position(|part| part == start)
-        };
+        let entries = self.urls.iter();
+        let values = entries.filter_map(|entry| entry.authorization.as_deref());
+        redact_credentials(body, values)
+    }
+}
 
-        match self.urls.iter().filter_map(find).min() {
-            Some(end) => [&body[..end], b"[redacted]"].concat().into(),
-            None => body.into(),
-        }
+/// Ends `body` where it begins to quote the credential in one of the header `values`.
+pub(crate) fn redact_credentials<'a, 'v>(
+    body: &'a [u8],
+    values: impl Iterator<Item = &'v str>,
+) -> Cow<'a, [u8]> {
+    let find = |value: &str| {
+        let credential = value.split_once(' ').map_or(value, |(_, rest)| rest.trim());
+        let start = credential.as_bytes().chunks(RECOGNISED_BYTES).next()?;
+        body.windows(start.len()).position(|part| part == start)
+    };
+
+    match values.filter_map(find).min() {
+        Some(end) => [&body[..end], b"[redacted]"].concat().into(),
+        None => body.into(),
     }
 }
 

@@ -167,6 +167,11 @@ impl TaskRunner {
             return Some(Err(TaskError::Busy));
         };
 
+        // A call rejects its invalid tasks itself, but a periodic task gets here.
+        if let Some(reason) = run.task.error {
+            return Some(Err(TaskError::Failed(reason.into())));
+        }
+
         let limit = run.task.timeout;
         while lease.acquire().await {
             let Some(work) = self.tasks.begin(run.clone()) else {
@@ -199,6 +204,7 @@ mod tests {
 
     use bytes::Bytes;
     use callring_proto::app::Task;
+    use callring_proto::base::task::TaskOrigin;
     use callring_proto::shard::TaskRight;
     use tokio::time::sleep;
 
@@ -217,6 +223,7 @@ mod tests {
             number: 3,
             epoch: 4,
             task: Task::new(name, "asked").timeout(Duration::from_millis(50)),
+            origin: TaskOrigin::Call { ticket: None },
         }
     }
 

@@ -12,7 +12,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use callring_proto::app::{BoxError, TaskRun};
+use callring_proto::app::{BoxError, HttpRequest, TaskRun};
 use callring_proto::base::sort::DynSort as _;
 
 use crate::http::{Client, SharedHttpSettings};
@@ -47,23 +47,26 @@ impl Tasks {
         Self::default()
     }
 
-    /// Creates a registry with the function that the built-in applications use: [`post`].
+    /// Creates a registry with the functions of the HTTP tasks, such as `Task::post`. The built-in
+    /// applications need them.
     #[must_use]
     pub fn builtin() -> Self {
-        let tasks = Self::new();
+        let mut tasks = Self::new();
         let client = tasks.http_client();
-        let errors = tasks.errors.clone();
-
+        for name in [post::NAME, HttpRequest::FUNCTION] {
+            let (client, errors) = (client.clone(), tasks.errors.clone());
+            tasks = tasks
+                .with(name, move |run| post::run(client.clone(), run))
+                .with_service(name, move |run| Some(post::service(run, &errors)));
+        }
         tasks
-            .with(post::NAME, move |run| post::run(client.clone(), run))
-            .with_service(post::NAME, move |run| Some(post::service(run, &errors)))
     }
 
     /// Adds a function, replacing any with the same name.
     ///
     /// Each run is spawned on the node's runtime and aborted at its timeout. A durable task runs at
-    /// least once and sometimes twice: [`TaskRun::number`] and [`TaskRun::epoch`] tell the runs
-    /// apart. The application receives an error as text.
+    /// least once and sometimes twice, and all its runs have the same
+    /// [`TaskRun::idempotency_key`]. The application receives an error as text.
     ///
     /// ```
     /// # mod callring { pub use {callring_proto::app::TaskRun, callring_runtime::tasks::Tasks}; }

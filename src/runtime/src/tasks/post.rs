@@ -1,18 +1,21 @@
-//! The `http-post` task: posts JSON to a URL and returns the response body. It makes one attempt.
-//! Retries and fallbacks are up to the application.
+//! The HTTP tasks: each run sends one request and returns the response body. While a call lasts,
+//! retries and fallbacks are up to its application.
 
 use bytes::Bytes;
-use callring_proto::app::TaskRun;
+use callring_proto::app::{HttpRequest, TaskRun};
 use callring_proto::base::ids::TASK;
 use callring_proto::base::limits::TASK_BYTES_MAX;
 use callring_proto::base::task::Post;
 use hyper::Method;
 
 use super::TaskResult;
-use crate::http::{Client, Url, describe_response};
+use crate::http::{Client, Url, describe_response, redact_credentials};
 use crate::service_errors::{Service, ServiceErrors, ServiceKind, call_of};
 
-/// The task's name.
+/// The fewest bytes of a header value that count as a credential when a response quotes them.
+const CREDENTIAL_BYTES_MIN: usize = 4;
+
+/// The name of the task that posts JSON.
 pub const NAME: &str = Post::NAME;
 
 /// Returns the payload of a task that posts `json` to `url`.
@@ -37,20 +40,33 @@ pub(crate) fn service(run: &TaskRun, errors: &ServiceErrors) -> Service {
     Service::new(kind, &url)
 }
 
-/// Posts the request. Returns the body of a 2xx response, or an error message.
+/// Sends the request. Returns the body of a 2xx response, or an error message.
 pub(crate) async fn run(client: Client, run: TaskRun) -> TaskResult {
-    let Post { url, body } =
-        Post::read(&run.task.payload).ok_or("the payload is not an HTTP POST task")?;
-    let url: Url = url.parse()?;
+    let request = run.http_request();
+    let request = request.ok_or("the payload is not an HTTP request")?;
+    let url: Url = request.url.parse()?;
+    let method = request.method.parse::<Method>();
+    let method = method.map_err(|error| error.to_string())?;
 
-    let json = [("content-type", "application/json")];
+    let headers = request.headers.iter();
+    let headers = Vec::from_iter(headers.map(|(name, value)| (&**name, &**value)));
     let response = client
-        .send((Method::POST, &url), &json, body.into(), TASK_BYTES_MAX)
+        .send((method, &url), &headers, request.body, TASK_BYTES_MAX)
         .await
         .map_err(|error| error.to_string())?;
 
     if response.status().is_success() {
         return Ok(response.into_body());
     }
+    let response = response.map(|body| redact(&body, &run));
     Err(describe_response(&url, &response))
+}
+
+/// Ends an error response where it begins to quote one of the application's header values, which
+/// may be credentials. The error is logged.
+fn redact(body: &Bytes, run: &TaskRun) -> Bytes {
+    let headers = HttpRequest::of(&run.task).map(|request| request.headers);
+    let values = headers.iter().flatten().map(|(_, value)| &**value);
+    let credentials = values.filter(|value| value.len() >= CREDENTIAL_BYTES_MIN);
+    redact_credentials(body, credentials).into_owned().into()
 }
