@@ -23,7 +23,7 @@
 //! | values shared by all calls of a cluster | [`Call::shared`] |
 //! | connecting endpoints | [`apps::B2bua`], with routing in code |
 //! | embedding a node | [`Node::start`] with a [`NodeConfig`] |
-//! | a complete server program | `callring::run`, with the `server` feature |
+//! | a complete server program | `callring::Program`, with the `server` feature |
 //!
 //! `examples/` has a program for each.
 //!
@@ -31,7 +31,7 @@
 //!
 //! All are enabled by default.
 //!
-//! - `server`: the `callring` binary, and `run`, which gives your application the same command
+//! - `server`: the `callring` binary, and `Program`, which gives your application the same command
 //!   line, configuration file, logging and admin interface. An embedded node does not need it:
 //!   `callring = { version = "0.2", default-features = false }`.
 //! - `rsip`: conversion to and from the types of the [rsip](https://docs.rs/rsip) crate
@@ -134,7 +134,7 @@ pub use callring_runtime::tasks::Tasks;
 #[doc(inline)]
 pub use callring_runtime::util::Dscp;
 #[cfg(feature = "server")]
-pub use service::{run, run_with};
+pub use cli::{Program, run, run_with};
 
 /// The built-in applications.
 pub mod apps {

@@ -102,7 +102,8 @@ pub(super) fn config(mask: &mut Mask, settings: Vec<Setting>) -> String {
         // The `pin` of an application is a secret. That of a listener or peer is a source check.
         let is_dropped = is_among(DROPPED_TABLES, setting.table.as_bytes())
             || is_among(DROPPED_KEYS, setting.key.as_bytes())
-            || (is_remote && setting.key == "pin");
+            || (is_remote && setting.key == "pin")
+            || setting.program.is_some();
         // A remote application needs its table even if none of its keys is written.
         if is_dropped || !(is_given || is_remote) {
             continue;

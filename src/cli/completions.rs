@@ -3,10 +3,10 @@
 
 use std::path::Path;
 
-use clap::CommandFactory as _;
 use clap_complete::Shell;
 
-use super::{Cli, Failure, Outcome, output};
+use super::{Failure, Outcome, definition, output};
+use crate::service::Executable;
 
 /// The supported shells.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
@@ -16,7 +16,7 @@ pub(super) enum CompletionShell {
     Fish,
 }
 
-pub(super) fn run(shell: CompletionShell) -> Outcome {
+pub(super) fn run(shell: CompletionShell, executable: &Executable) -> Outcome {
     let shell = match shell {
         CompletionShell::Bash => Shell::Bash,
         CompletionShell::Zsh => Shell::Zsh,
@@ -24,12 +24,13 @@ pub(super) fn run(shell: CompletionShell) -> Outcome {
     };
 
     let mut script = Vec::new();
-    clap_complete::generate(shell, &mut Cli::command(), "callring", &mut script);
+    let mut command = definition::command(executable);
+    clap_complete::generate(shell, &mut command, executable.name, &mut script);
     output::result(&String::from_utf8_lossy(&script))
 }
 
 /// Writes a man page for each command into `dir`.
-pub(super) fn manual(dir: &Path) -> Outcome {
-    clap_mangen::generate_to(Cli::command(), dir)
+pub(super) fn manual(dir: &Path, executable: &Executable) -> Outcome {
+    clap_mangen::generate_to(definition::command(executable), dir)
         .map_err(|error| Failure(format!("{}: cannot be written: {error}", dir.display())))
 }

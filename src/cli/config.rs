@@ -1,11 +1,13 @@
 //! `callring config check FILE`, `callring config show` and `callring config example`.
 
 use crate::admin::api::SettingsResponse;
-use crate::config::{Config, EXAMPLE, Env, Flags, Setting, first_of};
+use crate::config::{
+    Config, EXAMPLE, Embedded, Env, Flags, ListedConfig, Setting, first_of, without_secrets,
+};
 use crate::service::{Settings, check_startup, read};
 use serde_json::Value;
 
-use super::{Failure, Outcome, Query, examples, fail_with_all, output};
+use super::{Failure, Outcome, Query, examples, fail_with_all, on_runtime, output};
 
 /// `callring config`
 #[derive(Debug, clap::Subcommand)]
@@ -36,21 +38,39 @@ pub(super) struct ShowArgs {
     query: Query,
 }
 
-pub(super) fn run(command: &ConfigCommand, env: &Env) -> Outcome {
+pub(super) fn run(command: &ConfigCommand, env: &Env, embedded: Option<&Embedded>) -> Outcome {
     match command {
-        ConfigCommand::Show(args) => show(args, env),
-        ConfigCommand::Example => output::result(EXAMPLE),
-        ConfigCommand::Check { file, syntax_only } => check(file, *syntax_only, env),
+        ConfigCommand::Show(args) => show(args, env, embedded),
+        ConfigCommand::Example => example(embedded),
+        ConfigCommand::Check { file, syntax_only } => check(file, *syntax_only, env, embedded),
     }
 }
 
-fn check(file: &str, syntax_only: bool, env: &Env) -> Outcome {
+fn example(embedded: Option<&Embedded>) -> Outcome {
+    if let Some(embedded) = embedded {
+        let tables = Embedded::BUILTIN_TABLES.join(", ");
+        output::note(&format!(
+            "these tables do not apply to this program: {tables}"
+        ));
+        if let Some(name) = embedded.table_name() {
+            output::note(&format!(
+                "the example lacks the program's own table [{name}]"
+            ));
+        }
+    }
+    output::result(EXAMPLE)
+}
+
+fn check(file: &str, syntax_only: bool, env: &Env, embedded: Option<&Embedded>) -> Outcome {
     let text = read(file)?;
-    let loaded = Config::load(Some((file, &text)), &Env::default(), &Flags::default());
-    let (warnings, errors) = match loaded {
+    let given = Some((file, &*text));
+    let loaded = Config::load_listed(given, &Env::default(), &Flags::default(), embedded);
+    let (warnings, errors) = match loaded.map(|listed| listed.config) {
         Ok(config) if syntax_only => (config.warnings, Vec::new()),
-        Ok(config) => {
-            let report = check_startup(&config, env);
+        Ok(mut config) => {
+            let built = on_runtime(async { config.build_embedded() })?;
+            let mut report = check_startup(&config, env);
+            report.errors.extend(built.err());
             ([config.warnings, report.warnings].concat(), report.errors)
         }
         Err(problems) => (
@@ -66,14 +86,20 @@ fn check(file: &str, syntax_only: bool, env: &Env) -> Outcome {
     output::result(&format!("{file}: ok"))
 }
 
-fn show(args: &ShowArgs, env: &Env) -> Outcome {
+fn show(args: &ShowArgs, env: &Env, embedded: Option<&Embedded>) -> Outcome {
     if !args.settings.are_given(env) {
         return show_running(&args.query, env);
     }
 
-    let (config, settings) = args.settings.load_shown(env)?;
+    let ListedConfig { config, settings } = args.settings.load(env, embedded)?;
+    let settings = without_secrets(settings);
     if args.query.json {
         return output::json(&settings);
+    }
+
+    if config.is_embedded() {
+        // The hash in `members` depends on the applications, which are not built here.
+        return output::result(&render(&settings));
     }
 
     let fingerprint = format!("{:016x}", config.shared_hash());

@@ -107,10 +107,11 @@ pub(super) fn init(InitArgs { cluster, name, dir }: &InitArgs) -> Outcome {
     tokens::open(dir)?;
 
     let dir = dir.display();
+    let program = output::program_name();
     output::result(&format!(
         "{dir}: created the CA and keys of cluster {cluster}, and a certificate for {name}\n\
-         start the node:   callring node --name {name} --pki {dir} --sip udp://IP:5060\n\
-         add another node: callring token --dir {dir}"
+         start the node:   {program} node --name {name} --pki {dir} --sip udp://IP:5060\n\
+         add another node: {program} token --dir {dir}"
     ))
 }
 
@@ -148,9 +149,10 @@ pub(super) fn token(args: &TokenArgs) -> Outcome {
     let uses = Some(args.uses).filter(|uses| *uses > 0);
     let token = Token::make(dir, issuer, (uses, lifetime), now)?;
 
+    let program = output::program_name();
     output::note(&format!(
         "token {} is valid for {}; keep it secret. On the new machine, run:\n  \
-         CALLRING_TOKEN=TOKEN callring node --name NAME --sip udp://IP:5060",
+         CALLRING_TOKEN=TOKEN {program} node --name NAME --sip udp://IP:5060",
         token.id(),
         age(lifetime.as_secs())
     ));

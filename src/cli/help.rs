@@ -1,7 +1,5 @@
 //! The top-level `--help`. It lists the commands in groups, which clap cannot do by itself.
 
-use clap::Subcommand as _;
-
 /// The heading and the commands of each group. `docs/cli.md` has the same groups.
 const GROUPS: [(&str, &str); 6] = [
     ("Run", "node dev config preflight init"),
@@ -25,8 +23,7 @@ const GROUPS: [(&str, &str); 6] = [
 ];
 
 /// Returns clap's help template with the grouped commands in place of its flat list.
-pub(super) fn template() -> String {
-    let root = super::Command::augment_subcommands(clap::Command::new("callring"));
+pub(super) fn template(root: &clap::Command) -> String {
     let width = root
         .get_subcommands()
         .map(|command| names(command).len())
@@ -63,11 +60,13 @@ fn names(command: &clap::Command) -> String {
 mod tests {
     use clap::{CommandFactory as _, Parser as _};
 
-    use super::super::Cli;
+    use super::super::{Cli, Executable, definition};
     use super::GROUPS;
 
     fn help() -> String {
-        Cli::command().render_help().to_string()
+        definition::command(&Executable::CALLRING)
+            .render_help()
+            .to_string()
     }
 
     #[test]

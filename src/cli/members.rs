@@ -207,6 +207,7 @@ mod tests {
             key: key.into(),
             value,
             from: "callring.toml:1".into(),
+            program: None,
         };
         let member = |name: &str, copies: u8| {
             let settings = vec![

@@ -4,6 +4,8 @@
 //! a running node's admin API, which the flags in [`Query`] select. Those that list something use
 //! `watch` for `--watch` and `table` for the layout. All printing goes through `output`.
 //!
+//! `callring` and the programs that embed their own application ([`Program`]) share all of it.
+//!
 //! The doc comments of commands and arguments are the text of `--help`.
 
 mod call;
@@ -12,6 +14,7 @@ mod capture;
 mod completions;
 mod conferences;
 mod config;
+mod definition;
 mod drain;
 mod duties;
 mod enroll;
@@ -25,6 +28,7 @@ pub(crate) mod output;
 mod peers;
 mod pki;
 mod preflight;
+mod program;
 mod registrations;
 mod reload;
 mod resolve;
@@ -47,12 +51,14 @@ use std::time::Duration;
 
 use crate::admin::{Client, ClientError, Credentials, DEFAULT_URL, Tokens};
 use crate::config::{Config, Env, Flags};
-use crate::service::{self, NodeArgs};
+use crate::service::{self, Executable, NodeArgs};
 use callring_runtime::pki::secret;
 use callring_runtime::util::text_file::{self, PEM_MAX};
 use clap::{Args, Parser, Subcommand};
 use serde::de::DeserializeOwned;
 use watch::WatchArgs;
+
+pub use self::program::{Program, run, run_with};
 
 /// The timeout of a query. A node waits up to 1 s for other members and 1.5 s for its own shards.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -81,7 +87,7 @@ type Outcome = Result<(), Failure>;
 /// A clustered SIP application server whose calls survive the failure of a node
 #[derive(Debug, Parser)]
 #[command(name = "callring", version = env!("BUILD_VERSION"), disable_help_subcommand = true)]
-#[command(help_template = help::template(), after_help = examples::ROOT)]
+#[command(after_help = examples::ROOT)]
 pub(crate) struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -331,14 +337,20 @@ fn on_runtime<T>(work: impl Future<Output = T>) -> Result<T, Failure> {
     Ok(runtime.block_on(work))
 }
 
-/// Runs the command that the process's arguments select, and returns the exit code.
+/// Runs the `callring` binary.
 pub fn main() -> ExitCode {
-    // `parse` exits by itself, with 0 after help and 2 after a usage error.
-    let cli = Cli::parse();
+    execute(&Executable::CALLRING)
+}
+
+/// Runs the command that the process's arguments select, and returns the exit code.
+fn execute(executable: &Executable) -> ExitCode {
+    output::set_program_name(executable.name);
+    let cli = definition::parse(executable);
+    let embedded = executable.embedded.as_ref();
     let env = Env::of_process();
     let outcome = match cli.command {
-        Command::Node(args) => service::node(&args, &env).map_err(Failure),
-        Command::Preflight(args) => preflight::run(&args, &env),
+        Command::Node(args) => service::node(&args, executable, &env).map_err(Failure),
+        Command::Preflight(args) => preflight::run(&args, &env, embedded),
         Command::Pki(command) => pki::run(&command, &env),
         Command::Status(args) => status::run(&args, &env),
         Command::Members(args) => members::run(&args, &env),
@@ -369,14 +381,14 @@ pub fn main() -> ExitCode {
         Command::Reload(args) => reload::run(&args, &env),
         Command::SafeToStop(query) => safe_to_stop::run(&query, &env),
         Command::Top(args) => top::run(&args, &env),
-        Command::Completions { shell } => completions::run(shell),
-        Command::Man { dir } => completions::manual(&dir),
+        Command::Completions { shell } => completions::run(shell, executable),
+        Command::Man { dir } => completions::manual(&dir, executable),
         Command::Dev(args) => return crate::tools::dev::run(&args),
         Command::Demo(args) => return crate::tools::demo::run(&args),
         Command::Rehearse(args) => return crate::tools::rehearse::run(&args),
         Command::TestCall(args) => return crate::tools::test_call::run(&args, &env),
         Command::Store(command) => store::run(&command),
-        Command::Config(command) => config::run(&command, &env),
+        Command::Config(command) => config::run(&command, &env, embedded),
     };
 
     match outcome {

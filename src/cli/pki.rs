@@ -59,9 +59,10 @@ pub(super) fn run(command: &PkiCommand, env: &Env) -> Outcome {
         PkiCommand::Init { dir, cluster } => {
             pki::init(dir, cluster, now)?;
             let dir = dir.display();
+            let program = output::program_name();
             output::result(&format!(
                 "{dir}: created the CA and cluster key of cluster {cluster}\n\
-                 next, for each node: callring pki issue --dir {dir} --name NAME"
+                 next, for each node: {program} pki issue --dir {dir} --name NAME"
             ))
         }
         PkiCommand::Rotate(args) => super::enroll::rotate(args),
@@ -112,8 +113,9 @@ fn revoke(dir: &Path, name: &str, query: &Query, env: &Env) -> Outcome {
     }
 
     let dir = dir.display();
+    let program = output::program_name();
     lines.push(format!(
-        "to issue a new certificate: callring pki issue --dir {dir} --name {name}"
+        "to issue a new certificate: {program} pki issue --dir {dir} --name {name}"
     ));
     output::result(&lines.join("\n"))
 }

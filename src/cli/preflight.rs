@@ -1,7 +1,7 @@
 //! `callring preflight`: reports what would stop a node from starting here and how to fix it. The
 //! exit code is 1 if a check fails.
 
-use crate::config::Env;
+use crate::config::{Embedded, Env};
 use crate::preflight::{self, Finding, Level};
 use crate::service::Settings;
 
@@ -17,9 +17,12 @@ pub(super) struct PreflightArgs {
     json: bool,
 }
 
-pub(super) fn run(args: &PreflightArgs, env: &Env) -> Outcome {
-    let config = args.settings.load(env)?;
-    let findings = super::on_runtime(preflight::run_checks(&config))?;
+pub(super) fn run(args: &PreflightArgs, env: &Env, embedded: Option<&Embedded>) -> Outcome {
+    let mut config = args.settings.load(env, embedded)?.config;
+    let findings = super::on_runtime(async {
+        config.build_embedded()?;
+        Ok::<_, Failure>(preflight::run_checks(&config).await)
+    })??;
     if args.json {
         output::json(&findings)?;
     } else {

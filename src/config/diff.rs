@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use callring_proto::base::sort::DynSort as _;
 use callring_runtime::config_reader::keys::Reload;
 
-use super::{Config, ListedConfig, Setting, keys};
+use super::{Config, ListedConfig, Problems, Setting, keys};
 
 /// The result of comparing the two configurations.
 #[derive(Debug)]
@@ -58,28 +58,33 @@ fn differences<'a>(running: &'a [Setting], reloaded: &'a [Setting]) -> Vec<&'a S
 }
 
 impl ConfigDiff {
-    /// Compares the `running` configuration with the `reloaded` one. `has_configured_apps` is false
-    /// if the program embeds its own application, in which case a reload changes neither the rules
-    /// nor `[cdr]`.
+    /// Compares the `running` configuration with the `reloaded` one. If the program embeds its own
+    /// application, this builds it again, and fails if that does.
     pub(crate) fn between(
         running: &ListedConfig,
         reloaded: ListedConfig,
-        has_configured_apps: bool,
-    ) -> Self {
+    ) -> Result<Self, Problems> {
         let ListedConfig {
             config: reloaded,
             settings: reloaded_settings,
         } = reloaded;
         let differing = differences(&running.settings, &reloaded_settings);
 
-        let applies_rules = has_configured_apps
-            && differing
-                .iter()
-                .all(|setting| keys::reload(setting) != Reload::RestartWithRules);
+        let has_configured_apps = !running.config.is_embedded();
+        let embedded = match running.config.embedded.as_ref().zip(reloaded.embedded) {
+            Some((running, reloaded)) => running.reload(reloaded)?,
+            None => None,
+        };
+
+        let applies_embedded = embedded.is_some();
+        let applies_rules = differing
+            .iter()
+            .all(|setting| keys::reload(setting) != Reload::RestartWithRules);
         let has_same_listeners = differing
             .iter()
             .all(|setting| setting.table != "sip.listener");
         let is_applied = |setting: &Setting| match keys::reload(setting) {
+            _ if setting.program.is_some() => applies_embedded,
             Reload::Restart | Reload::RestartWithRules => false,
             Reload::Rule => applies_rules,
             Reload::Always => true,
@@ -94,6 +99,9 @@ impl ConfigDiff {
             http: reloaded.http,
             ..running.config.clone()
         };
+        if applies_embedded {
+            config.embedded = embedded;
+        }
         if has_configured_apps {
             config.cdr = reloaded.cdr;
         }
@@ -124,12 +132,12 @@ impl ConfigDiff {
         let (changed, restart): (Vec<_>, Vec<_>) = differing
             .into_iter()
             .partition(|setting| is_applied(setting));
-        Self {
+        Ok(Self {
             config,
             settings,
             changed: names(&changed),
             restart: names(&restart),
-        }
+        })
     }
 }
 
@@ -156,7 +164,7 @@ mod tests {
             load(RUNNING),
             load(&edits.iter().fold(RUNNING.into(), edit)),
         );
-        ConfigDiff::between(&running, reloaded, true)
+        ConfigDiff::between(&running, reloaded).unwrap()
     }
 
     #[test]
@@ -188,9 +196,10 @@ mod tests {
     fn change_of_a_secret_is_noticed() {
         let load = |code| {
             let text = format!("{RUNNING}[cdr]\nurl = 'https://c/?code={code}'");
-            Config::load_listed(Some(("f", &text)), &Env::default(), &Flags::default()).unwrap()
+            Config::load_listed(Some(("f", &text)), &Env::default(), &Flags::default(), None)
+                .unwrap()
         };
-        let change = ConfigDiff::between(&load(1), load(2), true);
+        let change = ConfigDiff::between(&load(1), load(2)).unwrap();
         assert_eq!(change.changed, ["[cdr] url"]);
     }
 

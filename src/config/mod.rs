@@ -16,6 +16,8 @@ mod app_validation;
 mod certificates;
 mod config_files;
 mod diff;
+mod embedded;
+mod embedded_table;
 mod env;
 mod farm;
 mod flags;
@@ -66,6 +68,8 @@ pub use self::admin::Admin;
 pub use self::app::{AppConfig, AppKind};
 pub use self::certificates::TlsFiles;
 pub(crate) use self::diff::ConfigDiff;
+use self::embedded::EmbeddedConfig;
+pub(crate) use self::embedded::{Embedded, EmbeddedApps};
 pub use self::env::Env;
 pub use self::flags::Flags;
 pub(crate) use self::logging::targets as log_targets;
@@ -74,7 +78,7 @@ pub use self::periodic::TaskConfig;
 use self::raw::RawConfig;
 #[doc(hidden)]
 pub use self::shared_settings::differing_settings;
-pub(crate) use self::show::without_secrets;
+pub(crate) use self::show::{for_members, without_secrets};
 pub use crate::cdr::CdrConfig;
 pub use crate::registrar::config::UsersFile;
 use crate::trace::TraceConfig;
@@ -137,6 +141,8 @@ pub struct Config {
     pub(crate) admin_loopback: Option<Loopback>,
     /// The applications.
     pub app: AppConfig,
+    /// The applications of a program that embeds its own, which replace those of `app`.
+    embedded: Option<EmbeddedConfig>,
     /// One line for each setting that is valid but probably unintended.
     pub warnings: Vec<String>,
     shared_hash: u64,
@@ -175,7 +181,7 @@ impl Config {
     /// # Errors
     /// All problems found, each with its origin.
     pub fn load(file: Option<(&str, &str)>, env: &Env, flags: &Flags) -> Result<Self, Problems> {
-        Self::load_listed(file, env, flags).map(|listed| listed.config)
+        Self::load_listed(file, env, flags, None).map(|listed| listed.config)
     }
 
     /// Like `load`, but returns each effective setting with its origin. Secrets are omitted.
@@ -187,28 +193,38 @@ impl Config {
         env: &Env,
         flags: &Flags,
     ) -> Result<Vec<Setting>, Problems> {
-        Self::load_listed(file, env, flags).map(|listed| without_secrets(listed.settings))
+        Self::load_listed(file, env, flags, None).map(|listed| without_secrets(listed.settings))
     }
 
-    /// Returns the results of both `load` and `show`, but with the secrets.
+    /// Returns the results of both `load` and `show`, but with the secrets. `embedded` is given for
+    /// a program with its own application.
     pub(crate) fn load_listed(
         file: Option<(&str, &str)>,
         env: &Env,
         flags: &Flags,
+        embedded: Option<&Embedded>,
     ) -> Result<ListedConfig, Problems> {
+        let own_table = embedded.and_then(Embedded::table_name);
         let (mut raw, mut problems) = match file {
-            Some((name, text)) => RawConfig::from_file(name, text)?,
+            Some((name, text)) => RawConfig::from_file(name, text, own_table)?,
             None => (RawConfig::default(), Vec::new()),
         };
 
         problems.extend(raw.overlay(env, flags));
 
-        let mut config = validate::validate(&raw, env, problems)?;
-        config.warnings.extend(env.warnings());
-
         let (name, text) = file.unwrap_or_default();
         let written = toml_reader::written(name, text)?;
-        let settings = show::list(&raw, &config, name, written);
+        let embedded_config =
+            embedded.map(|embedded| embedded.configure(file, &written, &mut problems));
+
+        let mut config = validate::validate(&raw, env, problems)?;
+        config.embedded = embedded_config;
+        config.warnings.extend(env.warnings());
+
+        let mut settings = show::list(&raw, &config, name, written);
+        if let Some(embedded) = embedded {
+            embedded.adapt_list(&mut settings);
+        }
         config.shared_hash = shared_settings::hash(&settings);
 
         Ok(ListedConfig { config, settings })
@@ -220,6 +236,37 @@ impl Config {
     #[must_use]
     pub const fn shared_hash(&self) -> u64 {
         self.shared_hash
+    }
+
+    /// Returns the hash that the node advertises, which also covers the names of embedded
+    /// applications.
+    pub(crate) fn advertised_hash(&self) -> u64 {
+        self.shared_hash
+            ^ self
+                .embedded
+                .as_ref()
+                .map_or(0, EmbeddedConfig::fingerprint)
+    }
+
+    /// Whether the program embeds its own application.
+    pub(crate) const fn is_embedded(&self) -> bool {
+        self.embedded.is_some()
+    }
+
+    /// Builds the applications of a program that embeds its own, and adds their warnings. It must
+    /// precede [`Config::apps`] and [`Config::node`], in the context of a tokio runtime.
+    pub(crate) fn build_embedded(&mut self) -> Result<(), String> {
+        if let Some(embedded) = &mut self.embedded {
+            embedded.build().map_err(|problems| problems.to_string())?;
+        }
+        self.warnings.extend(self.override_warnings());
+        Ok(())
+    }
+
+    /// Returns a warning for each setting that an embedding program overrides.
+    pub(crate) fn override_warnings(&self) -> Vec<String> {
+        let embedded = self.embedded.as_ref();
+        embedded.map_or_else(Vec::new, |embedded| embedded.warnings(&self.app))
     }
 
     /// Returns the address for our SDP: the first listener's advertised IP address, or else its
@@ -239,9 +286,19 @@ impl Config {
     /// # Errors
     /// If a file is unusable.
     pub fn apps(&self) -> Result<Apps, String> {
-        self.app
-            .apps(self.media_address())
-            .map_err(|error| error.to_string())
+        let apps = match &self.embedded {
+            Some(embedded) => embedded.apps(&self.app),
+            None => self
+                .app
+                .apps(self.media_address())
+                .map_err(|error| error.to_string())?,
+        };
+
+        // Without `[cdr]`, an embedded application keeps its own sinks.
+        Ok(match self.cdr.sinks().next() {
+            Some(_) => apps.cdrs(self.cdr.sinks()),
+            None => apps,
+        })
     }
 
     /// The replication policy that the shards apply.
@@ -312,7 +369,10 @@ impl Config {
         node.cluster = cluster;
         node.shards = self.shards.unwrap_or_else(keys::node::shards_per_core);
         node.replication = self.effective_replication();
-        node.config_hash = self.shared_hash();
+        node.config_hash = self.advertised_hash();
+        if let Some(embedded) = &self.embedded {
+            node.tasks = embedded.tasks();
+        }
         node.stop_timeout = self.stop_timeout;
         self.open_store(cluster_name.as_deref(), &mut node)?;
         Ok(node)
@@ -346,6 +406,10 @@ impl Config {
     /// # Errors
     /// If the description of the call is invalid, or names an unknown peer.
     pub fn test_route(&self, call: &TestCall) -> Result<DryRun, String> {
+        if self.is_embedded() {
+            return Err("this node's own application routes its calls".to_owned());
+        }
+
         let listener = self.sip.first().ok_or("there is no SIP listener")?;
         let own_address = listener
             .advertise

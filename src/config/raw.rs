@@ -70,8 +70,13 @@ impl AsRef<GivenValues> for RawConfig {
 
 impl RawConfig {
     /// Parses a configuration file. Errors are returned along with whatever could be parsed, so
-    /// that one run reports them all.
-    pub(crate) fn from_file(file: &str, text: &str) -> Result<(Self, Vec<Problem>), Problems> {
+    /// that one run reports them all. `own_table` is the table of an embedding program, which reads
+    /// it itself.
+    pub(crate) fn from_file(
+        file: &str,
+        text: &str,
+        own_table: Option<&'static str>,
+    ) -> Result<(Self, Vec<Problem>), Problems> {
         let document = Document::new(file, text);
         let tree = document.parse()?;
 
@@ -113,6 +118,9 @@ impl RawConfig {
         raw.given.read_table(cdr::config::KEYS, top.table("cdr"));
         raw.http = GivenValues::of_each(http_client_config::KEYS, top.tables("http"));
 
+        if let Some(name) = own_table {
+            top.allow(name);
+        }
         top.finish();
         Ok((raw, document.into_problems()))
     }

@@ -9,6 +9,7 @@ use callring_proto::base::sort::DynSort as _;
 use callring_runtime::config_reader::keys::Key;
 use callring_runtime::config_reader::toml_reader::WrittenKey;
 use callring_runtime::config_reader::{Place, Setting};
+use callring_runtime::node::Node;
 use callring_webhooks::config::{APP_KEYS, RawRemote};
 use serde_json::{Value, json};
 
@@ -67,9 +68,32 @@ pub(super) fn list(
     list.settings
 }
 
-/// Replaces the secrets in `settings`. Every list passes here before it is shown.
-pub(crate) fn without_secrets(mut settings: Vec<Setting>) -> Vec<Setting> {
+/// Replaces the secrets in `settings`. Every list passes here or through [`for_members`] before
+/// it is shown.
+pub(crate) fn without_secrets(settings: Vec<Setting>) -> Vec<Setting> {
+    redact_all(settings, &|_| "(hidden)".to_owned())
+}
+
+/// Like [`without_secrets`], but members can compare the settings of an embedding program, because
+/// each value is replaced with a hash under the cluster's key.
+pub(crate) fn for_members(settings: Vec<Setting>, node: &Node) -> Vec<Setting> {
+    redact_all(settings, &|setting| {
+        // The same hash is applied to Call-IDs, with which a caller could test a guessed value. No
+        // Call-ID contains a line break.
+        let text = format!("{}\n{}", setting.key, setting.value);
+        format!("(hidden {:08x})", node.keyed_hash(text.as_bytes()) >> 32)
+    })
+}
+
+/// `hide` returns the replacement for a value of an embedding program. Which of those are secrets
+/// is unknown, so none is shown.
+fn redact_all(mut settings: Vec<Setting>, hide: &dyn Fn(&Setting) -> String) -> Vec<Setting> {
     for setting in &mut settings {
+        if setting.program.is_some() {
+            setting.value = hide(setting).into();
+            continue;
+        }
+
         // An application's `pin` opens a conference, and is redacted like a password. The `pin` of
         // a listener or a peer is no secret.
         let is_pin = setting.key == "pin" && setting.table.starts_with("app.");
@@ -114,6 +138,7 @@ impl SettingList {
                 Some(Place::File { file, line, .. }) => format!("{file}:{line}"),
                 Some(place) => place.to_string(),
             },
+            program: None,
         });
     }
 
@@ -137,6 +162,7 @@ impl SettingList {
                 key: written.key,
                 value: written.value,
                 from: format!("{file}:{}", written.line),
+                program: None,
             });
         }
     }

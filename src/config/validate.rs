@@ -106,6 +106,7 @@ pub(super) fn validate(
         cluster,
         admin,
         app,
+        embedded: None,
         warnings: Vec::new(),
         // The caller computes it from the list of settings.
         shared_hash: 0,

@@ -5,11 +5,11 @@ use std::path::Path;
 
 use callring_runtime::util::text_file::{self, CONFIG_MAX};
 
-use crate::config::{Config, Env, Flags, ListedConfig, Setting};
+use crate::config::{Config, Embedded, Env, Flags, ListedConfig};
 
 /// The flags that configure a node.
 #[derive(Clone, Debug, clap::Args)]
-pub struct Settings {
+pub(crate) struct Settings {
     /// Configuration file; see `callring config example` [env: CALLRING_CONFIG]
     #[arg(long, value_name = "FILE")]
     config: Option<String>,
@@ -60,13 +60,13 @@ pub struct Settings {
 impl Settings {
     /// Returns true if a flag, a variable or a configuration file provides any setting.
     #[must_use]
-    pub fn are_given(&self, env: &Env) -> bool {
+    pub(crate) fn are_given(&self, env: &Env) -> bool {
         self.config.is_some() || self.flags() != Flags::default() || env.has_settings()
     }
 
     /// Rejects the flags and variables that select an application, for a program that embeds its
     /// own.
-    pub(super) fn reject_app_flags(&self, env: &Env) -> Result<(), String> {
+    fn reject_app_flags(&self, env: &Env) -> Result<(), String> {
         let flags = [
             self.app.is_some().then_some("--app"),
             self.open.then_some("--open"),
@@ -83,30 +83,19 @@ impl Settings {
         }
     }
 
-    /// Loads the configuration from the file, the environment and these flags.
-    ///
-    /// # Errors
-    /// All validation errors, one per line, or the reason why the file cannot be read.
-    pub fn load(&self, env: &Env) -> Result<Config, String> {
-        let (file, text) = self.file(env)?;
-        Config::load(file.zip(text.as_deref()), env, &self.flags())
-            .map_err(|problems| problems.to_string())
-    }
+    /// Loads the configuration from the file, the environment and these flags. The file is read
+    /// only once, because it may be a pipe.
+    pub(crate) fn load(
+        &self,
+        env: &Env,
+        embedded: Option<&Embedded>,
+    ) -> Result<ListedConfig, String> {
+        if embedded.is_some() {
+            self.reject_app_flags(env)?;
+        }
 
-    /// Like `load`, but also returns each setting with its source. The file is read only once,
-    /// because it may be a pipe.
-    ///
-    /// # Errors
-    /// As [`Settings::load`].
-    pub fn load_shown(&self, env: &Env) -> Result<(Config, Vec<Setting>), String> {
-        let ListedConfig { config, settings } = self.load_listed(env)?;
-        Ok((config, crate::config::without_secrets(settings)))
-    }
-
-    /// Like `load_shown`, but with the secrets, so that a reload notices their changes.
-    pub(super) fn load_listed(&self, env: &Env) -> Result<ListedConfig, String> {
         let (file, text) = self.file(env)?;
-        Config::load_listed(file.zip(text.as_deref()), env, &self.flags())
+        Config::load_listed(file.zip(text.as_deref()), env, &self.flags(), embedded)
             .map_err(|problems| problems.to_string())
     }
 
@@ -149,7 +138,7 @@ impl Settings {
 ///
 /// # Errors
 /// The name of the file that cannot be read, and the reason.
-pub fn read(file: &str) -> Result<String, String> {
+pub(crate) fn read(file: &str) -> Result<String, String> {
     Ok(match file {
         "-" => text_file::read_from(file, std::io::stdin(), CONFIG_MAX)?,
         file => text_file::read(Path::new(file), CONFIG_MAX)?,

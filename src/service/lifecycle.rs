@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use callring_media::engine::Engines;
 use callring_media::stream::Streams;
-use callring_proto::app::MinorityPolicy;
 use callring_runtime::http::server::listeners::Listeners;
 use callring_runtime::node::{Node, NodeConfig};
 use callring_runtime::pki::Identity;
@@ -28,11 +27,11 @@ use tracing::{info, warn};
 
 use super::flags::Settings;
 use super::reload::{self, ConfigSource};
-use super::{EmbeddedApps, admin_access, credentials, log, startup_check, systemd};
+use super::{Executable, admin_access, credentials, log, startup_check, systemd};
 use crate::admin::{Access, AdminHandler, NodeInfo, Starting, serve_on};
 use crate::api::service::Remotes;
 use crate::cdr::CdrWriter;
-use crate::config::{Config, Env, ListedConfig, Setting, TaskConfig, without_secrets};
+use crate::config::{Config, Env, ListedConfig, for_members};
 use crate::trace::Tracer;
 
 type Outcome = Result<(), String>;
@@ -42,7 +41,7 @@ const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The arguments of `callring node`: its settings and logging options.
 #[derive(Debug, clap::Args)]
-pub struct NodeArgs {
+pub(crate) struct NodeArgs {
     #[command(flatten)]
     settings: Settings,
     /// Join token from `callring token`; unused if the node has a certificate [env: CALLRING_TOKEN]
@@ -56,9 +55,10 @@ pub struct NodeArgs {
     log_format: Option<log::Format>,
 }
 
-/// Runs a node, and flushes the log queue afterwards, even after a panic.
-pub(super) fn run(args: &NodeArgs, embedded: Option<EmbeddedApps>, env: &Env) -> Outcome {
-    let outcome = catch_unwind(AssertUnwindSafe(|| start_and_serve(args, embedded, env)));
+/// Runs a node, and flushes the log queue afterwards, even after a panic. The error is one line
+/// that explains why the node could not start or had to stop.
+pub(crate) fn run(args: &NodeArgs, executable: &Executable, env: &Env) -> Outcome {
+    let outcome = catch_unwind(AssertUnwindSafe(|| start_and_serve(args, executable, env)));
 
     let is_stderr_blocked = !log_queue::flush(LOG_FLUSH_TIMEOUT);
     let has_failed = !matches!(outcome, Ok(Ok(())));
@@ -71,12 +71,7 @@ pub(super) fn run(args: &NodeArgs, embedded: Option<EmbeddedApps>, env: &Env) ->
 }
 
 /// Loads the configuration and the credentials, starts logging and the runtime, and runs the node.
-/// `embedded` has the applications of a program that brings its own.
-fn start_and_serve(args: &NodeArgs, embedded: Option<EmbeddedApps>, env: &Env) -> Outcome {
-    if embedded.is_some() {
-        args.settings.reject_app_flags(env)?;
-    }
-
+fn start_and_serve(args: &NodeArgs, executable: &Executable, env: &Env) -> Outcome {
     let token = args
         .token
         .as_deref()
@@ -86,17 +81,22 @@ fn start_and_serve(args: &NodeArgs, embedded: Option<EmbeddedApps>, env: &Env) -
         .map_err(|reason| format!("--token: {reason}"))?;
     let mut given = args.settings.clone();
     given.issuer = token.as_ref().map(|token| token.address.clone());
-    let listed = given.load_listed(env)?;
-    if embedded.is_some() {
-        reject_app_settings(&listed.settings)?;
-    }
+    let mut listed = given.load(env, executable.embedded.as_ref())?;
+    let level = start_log(args, env, &listed.config)?;
+
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .thread_name("control")
+        .build()
+        .map_err(|error| format!("cannot start the runtime threads: {error}"))?;
+    runtime.block_on(async { listed.config.build_embedded() })?;
     let config = &listed.config;
 
     let source = ConfigSource {
         settings: given,
         env: env.clone(),
-        level: start_log(args, env, config)?,
-        has_configured_apps: embedded.is_none(),
+        level,
+        embedded: executable.embedded.clone(),
         tracer: Tracer::new(config.trace.clone()),
         cdrs: CdrWriter::open(&config.cdr)?,
     };
@@ -110,12 +110,6 @@ fn start_and_serve(args: &NodeArgs, embedded: Option<EmbeddedApps>, env: &Env) -
         warn!("{warning}");
     }
 
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .thread_name("control")
-        .build()
-        .map_err(|error| format!("cannot start the runtime threads: {error}"))?;
-
     runtime.block_on(credentials::join(token.as_ref(), config))?;
     let identity = credentials::identity(config, env)?;
     for warning in identity.iter().flat_map(|identity| &identity.warnings) {
@@ -124,7 +118,8 @@ fn start_and_serve(args: &NodeArgs, embedded: Option<EmbeddedApps>, env: &Env) -
 
     let access = admin_access::load(config, env)?;
 
-    let outcome = runtime.block_on(run_node(source, listed, identity, access, embedded));
+    let version = executable.advertised_version();
+    let outcome = runtime.block_on(run_node(source, listed, identity, access, &version));
     // Do not wait for remaining tasks: the node has shut down, or a second signal has arrived.
     runtime.shutdown_background();
     outcome
@@ -153,36 +148,13 @@ fn start_log(
     Ok(level.is_none().then_some(handle))
 }
 
-/// Rejects application settings in a program that embeds its own application.
-fn reject_app_settings(settings: &[Setting]) -> Outcome {
-    let is_app_setting = |setting: &Setting| {
-        matches!(
-            &*setting.table,
-            "app" | "peer" | "route" | "registrar" | "api"
-        ) || setting.table.starts_with("app.")
-            || setting.key == "session_expires_s"
-    };
-    let given = settings
-        .iter()
-        .find(|setting| is_app_setting(setting) && setting.from != "default");
-
-    match given {
-        None => Ok(()),
-        Some(setting) => Err(format!(
-            "{}: {}.{} does not apply, because this program has its own application; remove the \
-             setting",
-            setting.from, setting.table, setting.key
-        )),
-    }
-}
-
 /// Runs a node from binding its sockets until it has stopped.
 async fn run_node(
     source: ConfigSource,
     listed: ListedConfig,
     identity: Option<Identity>,
     access: Access,
-    embedded: Option<EmbeddedApps>,
+    version: &str,
 ) -> Outcome {
     let config = &listed.config;
     let mut signals = StopSignals::listen()?;
@@ -192,21 +164,14 @@ async fn run_node(
         .as_ref()
         .map(|identity| identity.secrets.cluster.clone());
     let engines = open_engines(config, cluster.as_deref()).await?;
-    let mut node_config = node_config(config, &source.cdrs, identity, embedded)?;
+    let mut node_config = node_config(config, &source.cdrs, identity)?;
     let mut remotes = prepare_remotes(config, &node_config.tasks).await?;
     let apps = remotes.apps.clone();
     let streams = Streams::new(&apps, &engines);
     node_config.tasks =
         callring_media::task::add_media_tasks(apps.tasks(node_config.tasks), &engines, &streams);
 
-    let info = NodeInfo {
-        cluster: cluster.unwrap_or_default(),
-        copies: config.replication.copies,
-        shards: usize::from(node_config.shards),
-        version: env!("BUILD_VERSION").into(),
-        stop_timeout: config.stop_timeout,
-        settings: without_secrets(listed.settings.clone()),
-    };
+    let shards = usize::from(node_config.shards);
 
     // The start can take minutes if the node restores its calls from a store (disk or Redis). Until
     // it ends, a temporary admin server responds, and systemd is asked for more time.
@@ -215,12 +180,20 @@ async fn run_node(
         .map_err(|error| format!("cannot start the admin interface: {error}"))?;
     let node = tokio::select! {
         never = systemd::extend_start(store.as_deref()) => match never {},
-        started = Node::start_with_version(node_config, &info.version) => {
+        started = Node::start_with_version(node_config, version) => {
             started.map_err(|error| error.to_string())?
         }
         () = signals.wait() => return Ok(()),
     };
 
+    let info = NodeInfo {
+        cluster: cluster.unwrap_or_default(),
+        copies: config.replication.copies,
+        shards,
+        version: env!("BUILD_VERSION").into(),
+        stop_timeout: config.stop_timeout,
+        settings: for_members(listed.settings.clone(), &node),
+    };
     let limit_s = config.stop_timeout.as_secs();
     let api_url = remotes.serve(&node, &streams);
     let admin_handler = AdminHandler::open(&node, info).with_streams(&node, streams.clone());
@@ -324,45 +297,21 @@ async fn admin_listener(config: &Config, access: &Access) -> Result<(Listeners, 
     Ok((admin, format!("{}://{admin_address}", access.scheme())))
 }
 
-/// Builds the node's configuration, with the embedded applications if there are any.
+/// Builds the node's configuration.
 fn node_config(
     config: &Config,
     cdrs: &CdrWriter,
     identity: Option<Identity>,
-    embedded: Option<EmbeddedApps>,
 ) -> Result<NodeConfig, String> {
     let mut node = config.node(identity)?;
     node.limits.connections = fd_limit::raise_limit(node.limits.connections);
-
-    let has_configured_apps = embedded.is_none();
-    if let Some(embedded) = embedded {
-        node.config_hash ^= embedded.fingerprint();
-
-        // The program's own quotas take precedence over those in `[limits]`.
-        let quotas = embedded
-            .apps
-            .configured_quotas()
-            .unwrap_or(&config.app.quotas)
-            .clone();
-        let minority = match embedded.apps.minority_policy() {
-            MinorityPolicy::Auto => config.app.minority,
-            chosen => chosen,
-        };
-        let apps = embedded.apps.quotas(quotas).minority(minority);
-        node.apps = config.app.tasks.iter().fold(apps, TaskConfig::add);
-        node.tasks = embedded.tasks;
-    }
 
     node.tasks.http_settings().replace(config.http.load()?);
     let kinds = config.app.webhook_kinds();
     node.tasks.errors().set_webhook_kinds(kinds);
 
-    let has_cdr_sinks = config.cdr.sinks().next().is_some();
-    if has_cdr_sinks {
-        node.apps = node.apps.cdrs(config.cdr.sinks());
-    }
     // A reload can add sinks to configured applications, so those always get the CDR tasks.
-    if has_configured_apps || has_cdr_sinks {
+    if !config.is_embedded() || config.cdr.sinks().next().is_some() {
         node.tasks = cdrs.add_tasks(node.tasks);
     }
 

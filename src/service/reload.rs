@@ -25,7 +25,7 @@ use super::log::LevelHandle;
 use crate::admin::{Access, AdminHandler, ReloadOutcome, SharedReloadState};
 use crate::api::service::Remotes;
 use crate::cdr::CdrWriter;
-use crate::config::{Config, ConfigDiff, Env, ListedConfig, UsersFile, without_secrets};
+use crate::config::{Config, ConfigDiff, Embedded, Env, ListedConfig, UsersFile, for_members};
 use crate::trace::Tracer;
 
 /// How often the files are checked for changes.
@@ -40,8 +40,8 @@ pub(super) struct ConfigSource {
     pub(super) env: Env,
     /// `None` if a flag or variable sets the log level.
     pub(super) level: Option<LevelHandle>,
-    /// True if the applications come from the configuration instead of the embedding program.
-    pub(super) has_configured_apps: bool,
+    /// `None` unless the program embeds its own application.
+    pub(super) embedded: Option<Embedded>,
     pub(super) tracer: Arc<Tracer>,
     pub(super) cdrs: CdrWriter,
 }
@@ -87,12 +87,7 @@ pub(super) fn start(
     }));
     let admin_handler = admin_handler.testing_routes(Arc::new({
         let reloader = reloader.clone();
-        move |call| {
-            if !reloader.source.has_configured_apps {
-                return Err("this node's own application routes its calls".to_owned());
-            }
-            locked(&reloader.running).config.test_route(call)
-        }
+        move |call| locked(&reloader.running).config.test_route(call)
     }));
 
     let watching = spawn(watch(reloader, admin_handler.clone(), hangup));
@@ -106,7 +101,9 @@ impl Reloader {
         let source = &self.source;
         let mut running = locked(&self.running);
         let loaded = if source.settings.is_rereadable(&source.env) {
-            source.settings.load_listed(&source.env)?
+            source
+                .settings
+                .load(&source.env, source.embedded.as_ref())?
         } else {
             running.clone()
         };
@@ -118,12 +115,10 @@ impl Reloader {
             ));
         }
 
-        let change = ConfigDiff::between(&running, loaded, source.has_configured_apps);
+        let change =
+            ConfigDiff::between(&running, loaded).map_err(|problems| problems.to_string())?;
         let ConfigDiff { config, .. } = &change;
-        let apps = source
-            .has_configured_apps
-            .then(|| config.apps())
-            .transpose()?;
+        let apps = config.apps()?;
         let apply_cdrs = source.cdrs.prepare(&config.cdr)?;
         let reloaded = self.reload_files(config)?;
 
@@ -131,12 +126,9 @@ impl Reloader {
         apply_cdrs();
         let kinds = config.app.webhook_kinds();
         self.node.tasks().errors().set_webhook_kinds(kinds);
-        if let Some(apps) = apps {
-            let apps = apps.cdrs(config.cdr.sinks());
-            let applying = self.node.reload_apps(apps, config.shared_hash());
-            self.runtime.block_on(applying);
-            self.record_passwords(config);
-        }
+        let applying = self.node.reload_apps(apps, config.advertised_hash());
+        self.runtime.block_on(applying);
+        self.record_passwords(config);
 
         let mut limits = config.limits;
         limits.connections = fd_limit::raise_limit(limits.connections);
@@ -149,6 +141,9 @@ impl Reloader {
         let changed = change.changed.join(", ");
         let restart = change.restart.join(", ");
         info!(changed, "configuration reloaded");
+        for warning in config.override_warnings() {
+            warn!("{warning}");
+        }
         if !restart.is_empty() {
             warn!(
                 restart,
@@ -163,7 +158,7 @@ impl Reloader {
         Ok(ReloadOutcome {
             changed: change.changed,
             restart: change.restart,
-            settings: Some(without_secrets(running.settings.clone())),
+            settings: Some(for_members(running.settings.clone(), &self.node)),
             ..reloaded
         })
     }

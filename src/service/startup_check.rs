@@ -14,11 +14,11 @@ use crate::config::{Config, Env, PeerLogin, UsersFile};
 
 /// The result of [`check_startup`]. Each line begins with the file or setting concerned.
 #[derive(Debug, Default)]
-pub struct StartupReport {
+pub(crate) struct StartupReport {
     /// The reasons why a node would not start.
-    pub errors: Vec<String>,
+    pub(crate) errors: Vec<String>,
     /// Probable mistakes with which a node still starts.
-    pub warnings: Vec<String>,
+    pub(crate) warnings: Vec<String>,
 }
 
 impl StartupReport {
@@ -39,7 +39,7 @@ impl StartupReport {
 
 /// Reads all files that `config` names, and checks that its addresses can be bound together.
 #[must_use]
-pub fn check_startup(config: &Config, env: &Env) -> StartupReport {
+pub(crate) fn check_startup(config: &Config, env: &Env) -> StartupReport {
     let mut report = StartupReport::default();
     let mut admin = config.admin.clone();
     let mut api = config.api.clone();

@@ -12,6 +12,7 @@ mod harness;
 mod logs;
 mod operator;
 mod page;
+mod program;
 mod restart;
 mod routes;
 

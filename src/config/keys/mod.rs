@@ -15,8 +15,8 @@ pub(super) mod route;
 pub(super) mod sip;
 
 use callring_media::engine;
-use callring_runtime::config_reader::Setting;
 use callring_runtime::config_reader::keys::{Key, Reload, Sharing};
+use callring_runtime::config_reader::{ProgramSetting, Setting};
 use callring_runtime::store;
 use callring_webhooks::http_client_config;
 use serde_json::Value;
@@ -153,7 +153,10 @@ pub(super) fn reload(setting: &Setting) -> Reload {
 /// Returns what all members should have in common in the setting.
 pub(super) fn sharing(setting: &Setting) -> Sharing {
     let Some(index) = table_index(setting) else {
-        return Sharing::Local;
+        return match setting.program {
+            Some(ProgramSetting::Shared) => Sharing::Value,
+            Some(ProgramSetting::PerNode) | None => Sharing::Local,
+        };
     };
 
     let table = &TABLES[index];

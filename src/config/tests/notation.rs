@@ -129,7 +129,7 @@ fn syntax_errors_suggest_a_fix() {
 fn certificate_files_may_be_named_and_reloaded() {
     let load = |list: &str| {
         let text = format!("[sip]\ncertificates = {list}");
-        Config::load_listed(Some(("c", &text)), &Env::default(), &Flags::default()).unwrap()
+        Config::load_listed(Some(("c", &text)), &Env::default(), &Flags::default(), None).unwrap()
     };
     let files = |config: &Config| -> Vec<String> {
         let all = config.certificate_files().into_iter();
@@ -140,7 +140,7 @@ fn certificate_files_may_be_named_and_reloaded() {
     assert_eq!(files(&mixed), ["a.pem a.key", "b c"]);
     let running = load("{ cert = 'a', key = 'b' }");
     let reloaded = load("[{ cert = 'a', key = 'b' }, { cert = 'c', key = 'd' }]");
-    let change = ConfigDiff::between(&running, reloaded, true);
+    let change = ConfigDiff::between(&running, reloaded).unwrap();
     assert_eq!(change.changed, ["[sip] certificates"]);
     assert_eq!(files(&change.config), ["a b", "c d"]);
 }

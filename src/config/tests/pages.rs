@@ -196,7 +196,9 @@ fn toml_blocks(page: &str) -> Vec<String> {
 /// The errors in a fragment that no other setting or file could fix: syntax errors, unknown
 /// settings, wrong types, numbers out of range and invalid choices.
 fn fragment_errors(file: &str, text: &str) -> Vec<String> {
-    let mut problems = match RawConfig::from_file(file, text) {
+    // That page shows the table of an example program.
+    let own_table = file.ends_with("embedding.md").then_some("prepaid");
+    let mut problems = match RawConfig::from_file(file, text, own_table) {
         Ok((_, problems)) => problems,
         Err(syntax) => syntax.0,
     };

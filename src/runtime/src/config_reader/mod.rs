@@ -31,6 +31,17 @@ pub struct Setting {
     pub value: Value,
     /// Its origin: `default`, a flag, a variable, or `FILE:LINE`.
     pub from: String,
+    /// `None` unless it belongs to the table of a program that embeds its own application.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub program: Option<ProgramSetting>,
+}
+
+/// Whether all members should have the same value in a setting of an embedding program.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ProgramSetting {
+    Shared,
+    PerNode,
 }
 
 /// The error for a planned setting that this version does not implement.

@@ -83,7 +83,8 @@ impl<'a> Document<'a> {
         problems
     }
 
-    fn place(&self, span: &Range<usize>, key: &str) -> Place {
+    /// Returns the location of the bytes `span`, which belong to `key`.
+    pub fn place(&self, span: &Range<usize>, key: &str) -> Place {
         Place::File {
             file: self.file.clone(),
             line: self.line(span),
@@ -392,7 +393,7 @@ impl<'t, 'a> Section<'t, 'a> {
     }
 
     /// Marks `key` as known without reading it.
-    pub(super) fn allow(&mut self, key: &'static str) {
+    pub fn allow(&mut self, key: &'static str) {
         if !self.known_keys.contains(&key) {
             self.known_keys.push(key);
         }

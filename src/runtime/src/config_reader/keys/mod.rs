@@ -54,7 +54,7 @@ pub enum Reload {
     /// At the next restart. The rules are validated against this setting, so they wait for it.
     RestartWithRules,
     /// At a reload, as one of the *rules*: the settings that decide how calls are handled. They are
-    /// applied together or not at all, and never if the program embeds its own application.
+    /// applied together or not at all.
     Rule,
     /// At a reload.
     Always,
