@@ -8,7 +8,7 @@ use super::addresses::UaAddresses;
 use super::call::Call;
 use callring_sip::{HeaderName, Message, Method, NameAddr, RequestBuilder, ResponseBuilder};
 
-const ALLOW: &str = "INVITE, ACK, BYE, CANCEL, OPTIONS, INFO, UPDATE";
+pub(super) const ALLOW: &str = "INVITE, ACK, BYE, CANCEL, OPTIONS, INFO, UPDATE";
 pub(super) const SDP: &str = "application/sdp";
 /// The user name of an agent that has not registered.
 pub(super) const USER: &str = "phone";

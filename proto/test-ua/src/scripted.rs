@@ -1,5 +1,5 @@
-//! The interface for the simulator's scripts, which choose each response and each SDP themselves.
-//! The agent keeps the dialogs and the transactions.
+//! The interface for the scripts of the simulator and of `callring::testing`, which choose each
+//! response and each SDP themselves. The agent keeps the dialogs and the transactions.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::agent::{Agent, Timer};
 use super::call::{AckRule, CallNo, CallState, End};
-use super::messages::{self, SDP, USER};
+use super::messages::{self, ALLOW, SDP, USER};
 use super::server::{EncodedResponse, IncomingRef};
 use super::transaction::{ClientTransaction, Outcome, SentAck, TransactionNo};
 use callring_sip::write::cancel_of;
@@ -21,6 +21,8 @@ pub struct Content {
     pub headers: Vec<(String, String)>,
     /// The body.
     pub sdp: Option<Bytes>,
+    /// The type of the body, if that is not SDP.
+    pub content_type: Option<String>,
     /// The To tag of a response from another early dialog than the call's own.
     pub to_tag: Option<String>,
 }
@@ -41,6 +43,20 @@ impl Content {
         self.headers.push((name.into(), value.into()));
         self
     }
+
+    /// Adds an Allow header with the agent's methods, unless there is one.
+    #[must_use]
+    pub fn with_allow(self) -> Self {
+        let is_allow = |(name, _): &(String, String)| name.eq_ignore_ascii_case("Allow");
+        if self.headers.iter().any(is_allow) {
+            return self;
+        }
+        self.header("Allow", ALLOW)
+    }
+
+    fn body_type(&self) -> &str {
+        self.content_type.as_deref().unwrap_or(SDP)
+    }
 }
 
 #[cfg_attr(not(feature = "scripted"), doc(hidden))]
@@ -51,6 +67,12 @@ impl Agent {
         call.call_id = call_id;
         call.ack = AckRule::Wait;
         self.add(call)
+    }
+
+    /// Returns the next version of the SDP that the agent sends by itself in this call.
+    pub fn next_sdp(&mut self, no: CallNo) -> Bytes {
+        self.calls[no.0].sdp_version += 1;
+        messages::sdp(self.addresses, self.call(no), &[]).into()
     }
 
     /// Sends a request other than ACK or CANCEL, with the call's next CSeq. `request` has the call
@@ -99,7 +121,7 @@ impl Agent {
             request = request.header(name, value);
         }
         if let Some(sdp) = &content.sdp {
-            request = request.body(SDP, &sdp[..]);
+            request = request.body(content.body_type(), &sdp[..]);
         }
 
         request.build().expect("a script's headers are valid")
@@ -241,7 +263,7 @@ impl Agent {
             builder = builder.header(name, value);
         }
         if let Some(sdp) = &content.sdp {
-            builder = builder.body(SDP, &sdp[..]);
+            builder = builder.body(content.body_type(), &sdp[..]);
         }
         let bytes = builder.build().expect("a script's headers are valid");
 

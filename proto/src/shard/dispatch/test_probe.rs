@@ -1,12 +1,17 @@
 //! Read-only access to a shard's local records and table sizes, for the simulator's invariant
-//! checks.
+//! checks and for `callring::testing`.
 
+use std::any::Any;
+
+use bytes::Bytes;
+use callring_base::error::BoxError;
 use callring_base::ids::CallId;
+use callring_base::time::Instant;
 use callring_cluster::{RecordStatus, TableSizes};
 use callring_sip::dialog::{Dialog, DialogState};
 
 use super::Shard;
-use crate::shard::stored;
+use crate::shard::{shared_record, stored};
 
 /// A local record with its state decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -97,6 +102,30 @@ impl Shard {
 
         let state = stored::read_snapshot(&record.state).ok()?;
         state.sip.dialogs().find(is_wanted).map(probe)
+    }
+
+    /// Returns the application's state in the call `key`, decoded as after a takeover.
+    ///
+    /// # Errors
+    /// If this shard has no such call, or cannot decode its state.
+    pub fn app_state(&self, key: CallId) -> Result<Box<dyn Any + Send>, BoxError> {
+        if let Some(call) = self.calls.get(key) {
+            return Ok(call
+                .app
+                .decode(call.app.state_version(), &call.app_state())?);
+        }
+
+        let (record, _) = self.cx.cluster.records().get(key).ok_or("no such call")?;
+        let call = stored::read_snapshot(&record.state)?;
+        let app = self.cx.apps.named(&call.app);
+        let app = app.ok_or_else(|| format!("this node has no application {}", call.app))?;
+        Ok(app.decode(call.app_version, &call.app_state)?)
+    }
+
+    /// Returns the value of the shared record `name`, if this shard owns that record.
+    #[must_use]
+    pub fn shared_value(&self, name: &str, now: Instant) -> Option<Bytes> {
+        shared_record::owned_value(&self.cx, name, now)
     }
 
     /// Like [`Shard::probe`], but without decoding the state.

@@ -110,14 +110,12 @@ impl SharedOps {
             number: task.number,
             epoch: task.epoch,
         };
-        let position = cx.ids.sealer.position(format!("shared{name}").as_bytes());
-        let nonce = SHARED.into();
         let message = match change {
             Some(change) => SharedMessage::Change(run, change),
             None => SharedMessage::Get(run),
         };
         let op = PendingOp {
-            record: CallId { position, nonce },
+            record: key_of(cx, &name),
             body: message.body(),
             retry_at: now,
             until: now + task.task.timeout,
@@ -154,6 +152,24 @@ impl SharedOps {
             }
         }
     }
+}
+
+/// Returns the key of the shared record `name`.
+fn key_of(cx: &ShardContext, name: &str) -> CallId {
+    CallId {
+        position: cx.ids.sealer.position(format!("shared{name}").as_bytes()),
+        nonce: SHARED.into(),
+    }
+}
+
+/// Returns the value of the shared record `name`, if this shard owns that record.
+pub(crate) fn owned_value(cx: &ShardContext, name: &str, now: Instant) -> Option<Bytes> {
+    let (state, age) = cx.cluster.owned(key_of(cx, name)).state(now)?;
+    let aged = AgedState {
+        state: &state,
+        age_ms: millis(age),
+    };
+    SharedValue::read(aged).into_value()
 }
 
 /// Applies a request to a shared record that this shard owns.

@@ -64,6 +64,10 @@ impl SharedValue {
         codec::encode(self).into()
     }
 
+    pub(super) fn into_value(self) -> Option<Bytes> {
+        self.value
+    }
+
     fn version(&self) -> Option<SharedVersion> {
         self.value
             .as_ref()
