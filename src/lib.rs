@@ -22,6 +22,7 @@
 //! | asynchronous work: databases, HTTP | [`Call::run_task`], with functions in [`Tasks`] |
 //! | values shared by all calls of a cluster | [`Call::shared`] |
 //! | connecting endpoints | [`apps::B2bua`], with routing in code |
+//! | testing an application and its failover | `callring::testing`, with the `testing` feature |
 //! | embedding a node | [`Node::start`] with a [`NodeConfig`] |
 //! | a complete server program | `callring::Program`, with the `server` feature |
 //!
@@ -29,7 +30,7 @@
 //!
 //! # Features
 //!
-//! All are enabled by default.
+//! All but `testing` are enabled by default.
 //!
 //! - `server`: the `callring` binary, and `Program`, which gives your application the same command
 //!   line, configuration file, logging and admin interface. An embedded node does not need it:
@@ -38,6 +39,7 @@
 //!   (`Message::to_rsip`, `Reply::typed`).
 //! - `redis`: a [`store`] in Redis.
 //! - `otlp`: the export of traced calls to OpenTelemetry.
+//! - `testing`: the module `testing`, which runs an application on a cluster in memory.
 
 #[cfg(all(test, feature = "server"))]
 mod golden_tests;
@@ -135,6 +137,9 @@ pub use callring_runtime::tasks::Tasks;
 pub use callring_runtime::util::Dscp;
 #[cfg(feature = "server")]
 pub use cli::{Program, run, run_with};
+
+#[cfg(feature = "testing")]
+pub mod testing;
 
 /// The built-in applications.
 pub mod apps {

@@ -1,20 +1,47 @@
 //! A mock DNS zone.
 
+use std::net::IpAddr;
+
 use callring_proto::sip::resolve::{Name, Question, Record, RecordData, Reply, Srv};
+
+use crate::sealer;
 
 /// A mock DNS zone with one `OWNER TYPE DATA` per line. Queries for `OWNER lost` get no response,
 /// and with `* lost` none does.
 #[derive(Clone)]
-pub struct Zone(Vec<Vec<String>>);
+pub struct Zone {
+    lines: Vec<Vec<String>>,
+    /// Whether every name has an IPv4 address.
+    has_every_host: bool,
+}
 
 impl Zone {
     pub fn new(text: &str) -> Self {
         let words = |line: &str| line.split(' ').map(str::to_owned).collect();
-        Self(text.lines().map(words).collect())
+        Self {
+            lines: text.lines().map(words).collect(),
+            has_every_host: false,
+        }
+    }
+
+    /// A zone in which every name has an IPv4 address, and no other record.
+    pub fn with_every_host() -> Self {
+        Self {
+            lines: Vec::new(),
+            has_every_host: true,
+        }
     }
 
     fn records(&self, owner: &Name, types: &[&str]) -> Vec<Record> {
-        self.0
+        if self.has_every_host && types == ["A"] {
+            return vec![Record {
+                owner: owner.clone(),
+                ttl: 60,
+                data: RecordData::Address(address_of(owner)),
+            }];
+        }
+
+        self.lines
             .iter()
             .filter(|words| name(&words[0]) == *owner)
             .filter(|words| types.contains(&words[1].as_str()))
@@ -32,7 +59,7 @@ impl Zone {
         let mut answer = Vec::new();
         for _ in 0..20 {
             let is_lost = self
-                .0
+                .lines
                 .iter()
                 .filter(|words| words[1] == "lost")
                 .any(|words| words[0] == "*" || name(&words[0]) == owner);
@@ -62,6 +89,12 @@ impl Zone {
             negative_ttl: 60,
         })
     }
+}
+
+/// Derives an address in 198.18.0.0/15 (RFC 2544) from a name.
+fn address_of(host: &Name) -> IpAddr {
+    let [.., high, low] = sealer().position(host.as_str().as_bytes()).to_be_bytes();
+    [198, 18, high, low].into()
 }
 
 fn name(text: &str) -> Name {

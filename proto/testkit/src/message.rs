@@ -3,15 +3,20 @@
 //! Header lines may end in LF or CRLF. The pseudo-header `To-tag: TAG` sets the tag of To.
 
 use std::fmt;
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use callring_proto::base::flow::Flow;
 use callring_proto::sip::digest::{ChallengeOutcome, DigestClient, Login, SignedRequest};
 use callring_proto::sip::{HeaderName, Message, ResponseBuilder};
 
-use crate::CALLER;
+pub const URL: &str = "http://192.0.2.5/route";
+pub const CALLER: &str = "192.0.2.9:5070";
+pub const CALLEE: &str = "192.0.2.20:5080";
+pub const OTHER: &str = "192.0.2.30:5090";
+pub const OFFER: &str =
+    "v=0\r\no=- 1 1 IN IP4 192.0.2.9\r\ns=-\r\nt=0 0\r\nm=audio 4000 RTP/AVP 0\r\n";
+pub const ANSWER: &str =
+    "v=0\r\no=b 5 1 IN IP4 192.0.2.20\r\ns=-\r\nt=0 0\r\nm=audio 6 RTP/AVP 0\r\n";
 
 /// A request as text. Nothing is validated, so it may be malformed.
 #[derive(Clone, Debug)]
@@ -220,24 +225,4 @@ pub fn authorization(challenge: &Message, method: &str, credentials: (&str, &str
     };
     let (name, value) = client.authorization_fields(&signed, "mine").remove(0);
     format!("{name}: {value}\n")
-}
-
-/// A SIP message that a node sent.
-#[derive(Clone)]
-pub struct Sent {
-    pub node: usize,
-    pub to: SocketAddr,
-    /// The connection that it was sent on, if any.
-    pub conn: Option<Flow>,
-    pub message: Message,
-}
-
-impl Sent {
-    /// `180 INVITE`, or a request's method.
-    pub fn label(&self) -> String {
-        match self.message.status() {
-            Some(status) => format!("{status} {}", self.message.method()),
-            None => self.message.method().to_string(),
-        }
-    }
 }

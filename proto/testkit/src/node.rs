@@ -11,10 +11,8 @@ use callring_proto::io::Input;
 use callring_proto::shard::{Listener, Scope, ShardConfig};
 use callring_proto::sip::locator::{SealKey, SealKeys, Sealer};
 
-use crate::scripted;
-
-/// The SIP address of a node outside a test cluster.
-const STANDALONE: &str = "192.0.2.1:5060";
+/// The SIP address of a standalone node, or the one address that the nodes of a cluster share.
+pub(crate) const SIP_ADDRESS: &str = "192.0.2.1:5060";
 
 /// The keys of all test nodes. The golden files contain tags that were sealed with them.
 pub fn sealer() -> Arc<Sealer> {
@@ -69,7 +67,7 @@ pub fn udp_flow(remote: &str) -> Flow {
         ingress: member(1).node,
         listener: 0,
         remote: remote.parse().unwrap(),
-        advertise: STANDALONE.into(),
+        advertise: SIP_ADDRESS.into(),
     }
 }
 
@@ -90,7 +88,7 @@ pub fn shard_config(apps: Apps) -> ShardConfig {
         shards: 1,
         listeners: vec![Listener {
             transport: Transport::Udp,
-            advertise: STANDALONE.into(),
+            advertise: SIP_ADDRESS.into(),
             scope: Scope::Node,
         }],
         replication: replication(1, ReplicateFrom::Confirmed),
@@ -100,36 +98,5 @@ pub fn shard_config(apps: Apps) -> ShardConfig {
         seed: [9; 32],
         joined_by: None,
         move_rate: 200,
-    }
-}
-
-/// The configuration of node `index` of a cluster that runs the scripted applications.
-pub fn cluster_config(
-    index: usize,
-    scope: Scope,
-    infos: &[MemberInfo],
-    replication: &Replication,
-) -> ShardConfig {
-    let own = infos.get(index).map(|info| info.meta.sip.clone());
-    let urls = own.unwrap_or_else(|| vec![format!("udp://{}", address(index)).into()]);
-    let listener = |url: &Arc<str>| {
-        let (scheme, advertise) = url.split_once("://").expect("a URL");
-        let transport = [Transport::Udp, Transport::Tcp, Transport::Tls]
-            .into_iter()
-            .find(|transport| transport.uri_name() == scheme);
-        Listener {
-            transport: transport.expect("a known transport"),
-            advertise: advertise.into(),
-            scope,
-        }
-    };
-
-    ShardConfig {
-        listeners: urls.iter().map(listener).collect(),
-        replication: replication.clone(),
-        view: Arc::new(View::new(1, member(index), infos.to_vec())),
-        seed: [u8::try_from(index).unwrap() + 1; 32],
-        move_rate: 10,
-        ..shard_config(scripted::apps())
     }
 }

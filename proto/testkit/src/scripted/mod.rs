@@ -15,7 +15,13 @@ use callring_proto::app::{
     App, AppSelection, Apps, Call, Choose, Dial, Event, Login, Message, Method, OutOfDialogRoute,
     RegistrationLimits, Reply, Source, Users,
 };
+use callring_proto::base::flow::Transport;
+use callring_proto::cluster::policy::Replication;
+use callring_proto::cluster::view::{MemberInfo, View};
+use callring_proto::shard::{Listener, Scope, ShardConfig};
 use callring_proto::sip::digest::Hash;
+
+use crate::node::{address, member, shard_config};
 
 /// The cluster's own user name and password.
 pub const LOGIN: (&str, &str) = ("us", "secret");
@@ -130,4 +136,35 @@ pub(crate) fn apps() -> Apps {
         .users(users())
         .registrar(RegistrationLimits::default())
         .logins(move |from| known.contains(&from.address).then(|| Arc::clone(&login)))
+}
+
+/// The configuration of node `index` of a cluster that runs the scripted applications.
+pub fn cluster_config(
+    index: usize,
+    scope: Scope,
+    infos: &[MemberInfo],
+    replication: &Replication,
+) -> ShardConfig {
+    let own = infos.get(index).map(|info| info.meta.sip.clone());
+    let urls = own.unwrap_or_else(|| vec![format!("udp://{}", address(index)).into()]);
+    let listener = |url: &Arc<str>| {
+        let (scheme, advertise) = url.split_once("://").expect("a URL");
+        let transport = [Transport::Udp, Transport::Tcp, Transport::Tls]
+            .into_iter()
+            .find(|transport| transport.uri_name() == scheme);
+        Listener {
+            transport: transport.expect("a known transport"),
+            advertise: advertise.into(),
+            scope,
+        }
+    };
+
+    ShardConfig {
+        listeners: urls.iter().map(listener).collect(),
+        replication: replication.clone(),
+        view: Arc::new(View::new(1, member(index), infos.to_vec())),
+        seed: [u8::try_from(index).unwrap() + 1; 32],
+        move_rate: 10,
+        ..shard_config(apps())
+    }
 }
