@@ -33,6 +33,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 #[tokio::main]
 async fn run(config: NodeConfig) -> Result<(), Box<dyn Error>> {
     let node = Node::start(config).await?;
+    node.ready().await?;
     println!("ready sip={}", node.sip_addrs()[0].0);
     tokio::signal::ctrl_c().await?;
     node.shutdown().await;

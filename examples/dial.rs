@@ -70,6 +70,7 @@ async fn main() -> Result<(), BoxError> {
     let mut config = NodeConfig::standalone("caller", listen, Caller);
     config.tasks = Tasks::builtin().with("report", report);
     let node = Node::start(config).await?;
+    node.ready().await?;
     println!("ready sip={}", node.sip_addrs()[0].0);
     for target in args {
         match node.originate(format!("{target} 500")).await {

@@ -77,6 +77,7 @@ async fn main() -> Result<(), BoxError> {
         secret: *b"draw your own 16",
     };
     let node = Node::start(NodeConfig::standalone("guarded", listen, app)).await?;
+    node.ready().await?;
     println!("ready sip={}", node.sip_addrs()[0].0);
     tokio::signal::ctrl_c().await?;
     node.shutdown().await;

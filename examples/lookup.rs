@@ -73,6 +73,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let listen = args.next().unwrap_or("127.0.0.1:5060".into()).parse()?;
     let url = args.next().unwrap_or("http://127.0.0.1:9000/who".into());
     let node = Node::start(NodeConfig::standalone("edge", listen, CallScreener { url })).await?;
+    node.ready().await?;
     println!("ready sip={}", node.sip_addrs()[0].0);
     tokio::signal::ctrl_c().await?;
     node.shutdown().await;

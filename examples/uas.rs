@@ -30,6 +30,7 @@ impl App for Hello {
 async fn main() -> Result<(), Box<dyn Error>> {
     let listen = std::env::args().nth(1).unwrap_or("127.0.0.1:5060".into());
     let node = Node::start(NodeConfig::standalone("hello", listen.parse()?, Hello)).await?;
+    node.ready().await?;
     println!("ready sip={}", node.sip_addrs()[0].0);
     tokio::signal::ctrl_c().await?;
     node.shutdown().await;

@@ -28,6 +28,7 @@ use callring_runtime::http::server::{
     HttpError, JsonResult, Params, PathParam, bad_request, conflict, not_found, parse_path_key,
     sse, with_fallbacks,
 };
+use callring_runtime::node::ready;
 use callring_runtime::node::{RevocationReport, RevokeError};
 use callring_runtime::util::blocking;
 use serde::Serialize;
@@ -167,15 +168,12 @@ async fn healthz(handler: Handler) -> Response {
 
 /// The readiness probe, which also fails while the node is draining or cut off from the majority.
 async fn readyz(handler: Handler) -> Response {
-    if handler.is_draining() {
-        return (StatusCode::SERVICE_UNAVAILABLE, "draining\n").into_response();
+    let unresponsive_shards = handler.unresponsive_shards().await;
+    let view = handler.fan_out.node_api.view();
+    match ready::check(&view, handler.is_cut_off(), unresponsive_shards) {
+        Ok(()) => "ok\n".into_response(),
+        Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),
     }
-    if handler.is_cut_off() {
-        let text = "cut off from most members\n";
-        return (StatusCode::SERVICE_UNAVAILABLE, text).into_response();
-    }
-
-    healthz(handler).await
 }
 
 async fn metrics_text(handler: Handler) -> Response {

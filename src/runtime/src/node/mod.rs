@@ -13,6 +13,7 @@ mod drain;
 #[cfg(feature = "server")]
 mod key_user;
 mod node_runtime;
+pub mod ready;
 #[cfg(feature = "server")]
 pub mod replies;
 mod shard_requests;
@@ -55,7 +56,7 @@ pub use crate::quic::{AdminService, RevocationReport, RevokeError};
 use crate::shard::{Recording, TraceEvent};
 use crate::stats::{FabricStats, NodeStats};
 
-/// The reason why a node has failed permanently. Other members take over its calls.
+/// The reason why a node has failed permanently or has stopped. Other members take over its calls.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct NodeFailed(String);
@@ -69,7 +70,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts a node. On return, its sockets are bound and a seed has responded or timed out.
+    /// Starts a node. On return, its sockets are bound, a seed has responded or timed out, and its
+    /// store has been read. [`Node::ready`] waits until it serves.
     ///
     /// The control task and the fabric run on the caller's tokio runtime, which must have IO and
     /// time enabled. Each shard has its own thread.
@@ -86,6 +88,17 @@ impl Node {
     pub async fn start_with_version(config: NodeConfig, version: &str) -> Result<Self, StartError> {
         let runtime = Arc::new(NodeRuntime::start(config, version, Shard::new).await?);
         Ok(Self { runtime })
+    }
+
+    /// Waits until the node is ready for new calls, as the readiness probe `/readyz` defines that:
+    /// it has started, is not draining, is not cut off from most members, and all its shards
+    /// respond. A node whose [`MinorityPolicy`](callring_proto::app::MinorityPolicy) is `Wait` is
+    /// cut off until it has met another member. The wait has no timeout.
+    ///
+    /// # Errors
+    /// [`NodeFailed`] if the node fails or stops first.
+    pub async fn ready(&self) -> Result<(), NodeFailed> {
+        ready::wait(self).await
     }
 
     /// The node's name.

@@ -491,9 +491,10 @@ impl<M: ShardMachine> ShardLoop<M> {
         let has_more_messages = self.process_connection_inputs(now);
         self.process_datagrams(has_more_frames || has_more_messages, now);
 
+        // `Node::ready` reads the readiness once it has this turn's response to its query.
+        self.update_readiness();
         self.execute_outputs(self.clock.now());
         self.update_counters();
-        self.update_readiness();
     }
 
     /// Publishes whether the shard is cut off from most members. The node is then not ready, so
