@@ -6,6 +6,7 @@ use callring_testkit::text::{assert_contains, assert_ends_with, assert_starts_wi
 
 use super::*;
 
+mod embedded;
 mod example;
 mod http_client;
 mod media;
