@@ -168,7 +168,7 @@ pub struct Member {
     pub cluster_addr: Option<String>,
     /// SIP listeners as advertised.
     pub sip: Vec<String>,
-    /// The callring version.
+    /// The callring version, or the `--version` of a [`crate::Program`].
     pub version: String,
     /// Hash of the settings that all members should share.
     pub config_hash: String,
@@ -616,6 +616,9 @@ pub struct DetailedStatus {
     /// Whether the totals may be wrong, because members are missing or records are changing owners.
     #[serde(default)]
     pub incomplete: bool,
+    /// The name and version of the responding member's [`crate::Program`], if it is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub program: Option<String>,
 }
 
 /// A peer, with the fields that `GET /v1/peers` has beyond [`Peer`].

@@ -190,6 +190,13 @@ async fn watch(handler: Handler) -> Result<Response, HttpError> {
     Ok(sse::response(snapshots))
 }
 
+/// Returns the name and version of this node's program, unless it advertises only callring's.
+fn program_version(handler: &AdminHandler) -> Option<String> {
+    let view = handler.fan_out.node_api.view();
+    let version = &view.node(view.me.node)?.meta.version;
+    version.contains(' ').then(|| version.to_string())
+}
+
 async fn status(handler: Handler) -> Response {
     #[derive(Serialize)]
     struct Body {
@@ -212,6 +219,7 @@ async fn status(handler: Handler) -> Response {
         subscriptions: total.subscriptions,
         missing_registrations: total.missing_registrations,
         incomplete: !replies.is_complete(),
+        program: program_version(&handler),
     };
 
     Json(Body {

@@ -127,7 +127,11 @@ fn render(members: &[Member]) -> String {
             number(member.calls_owned),
             number(member.calls_replica),
             member.rtt_us.map_or_else(String::new, micros),
-            member.version.clone(),
+            // The name of a program would push its version out of a truncated cell.
+            match member.version.split_once(' ') {
+                Some((_name, version)) => version.to_owned(),
+                None => member.version.clone(),
+            },
             member.config_hash.chars().take(8).collect(),
             member.sip.join(","),
         ]);

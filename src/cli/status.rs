@@ -33,6 +33,9 @@ fn render(detailed: &DetailedStatus) -> String {
     let members = format!("{} of {} alive", status.members_alive, status.members_total);
     let mut lines = vec![("cluster", cluster), ("members", members)];
 
+    if let Some(program) = &detailed.program {
+        lines.push(("program", program.clone()));
+    }
     for (address, holders) in &detailed.virtual_ips {
         let location = match &holders[..] {
             [] => format!("{address} on no host"),

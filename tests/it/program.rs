@@ -225,8 +225,9 @@ fn program_operates_its_cluster_and_shows_no_value_of_its_table() {
     let second = Node::start(&dir, "b", &config, &format!("{flags} --seed {seed}"));
 
     let members = first.wait_for_output("members", "\n  redirect.to: \"(hidden ");
-    assert_eq!(members.matches("redirect 1.4.0").count(), 2, "{members}");
+    assert_eq!(members.matches("  1.4.0 (callring").count(), 2, "{members}");
     first.wait_for_output("members --json", VERSION);
+    first.wait_for_output("status", VERSION);
     first.wait_for_output("status", "configuration differs");
     first.wait_for_output("status", "`redirect");
 

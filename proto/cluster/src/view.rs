@@ -136,7 +136,8 @@ pub struct Metadata {
     pub draining: bool,
     /// Advertised SIP listeners, such as `udp://10.0.0.1:5060`; opaque here.
     pub sip: Vec<Arc<str>>,
-    /// The software version.
+    /// The release of callring, such as `0.2.0+3246de1e`. A program with a version of its own has
+    /// `NAME VERSION (callring RELEASE)`, where the name has no dot and so resembles no release.
     pub version: Arc<str>,
     /// The highest wire version that it supports. Only members of release 0.1.2 act on it.
     pub wire: u8,
