@@ -9,6 +9,7 @@ mod demo;
 mod dns;
 mod examples;
 mod harness;
+mod http_tasks;
 mod logs;
 mod operator;
 mod page;

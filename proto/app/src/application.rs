@@ -34,7 +34,8 @@ pub trait App: Send + Sync + 'static {
     /// also receives the NOTIFYs for a REFER that arrive after the leg has ended.
     const FORWARDS_EVENTS: bool = false;
 
-    /// Whether a call outlives its last leg for as long as it has a timer or a task.
+    /// Whether a call outlives its last leg for as long as it has a timer or a task. Tasks are
+    /// durable without this; set it to receive their outcomes after the last leg has ended.
     ///
     /// Such a call is still replicated and taken over, receives call-level events and may dial
     /// again. An external hang-up ends its legs and delivers [`super::Signal::HANG_UP`] as

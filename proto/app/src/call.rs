@@ -480,15 +480,19 @@ impl<'a, S> Call<'a, S> {
     ///
     /// The task starts once the record that contains it is replicated as the policy requires. A new
     /// owner restarts it unless [`Event::Task`] has been delivered, so it runs at least once and
-    /// may run twice concurrently.
+    /// may run twice concurrently. All runs have the same [`crate::TaskRun::idempotency_key`].
     ///
-    /// A task replaces an earlier one with the same `id`, whose outcome is discarded. Tasks end
-    /// with the call: one started by the last event runs on this node only.
+    /// A task replaces an earlier one with the same `id`, whose outcome is discarded.
+    ///
+    /// A task outlives its call, and so does one that the last event starts. The application then
+    /// receives no outcome. Instead, callring retries a task that fails, for 15 attempts in about
+    /// five minutes, and then reports it as a service error. [`Task::best_effort`] turns that off.
     pub fn run_task(&mut self, id: TaskId, task: Task) {
         self.push_command(Command::RunTask(id, task));
     }
 
-    /// Discards a task's outcome. A run in progress is not interrupted.
+    /// Discards a task's outcome, or releases the lock with this `id`. A run in progress is not
+    /// interrupted, but is not repeated.
     pub fn cancel_task(&mut self, id: TaskId) {
         self.push_command(Command::CancelTask(id));
     }

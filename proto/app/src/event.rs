@@ -7,7 +7,7 @@ use callring_sip::registrar::Binding;
 use callring_sip::{Message, Method};
 
 use crate::call::TimerId;
-use crate::shared_record::{FUNCTION, SharedRecord};
+use crate::shared_record::{FUNCTION, SharedRecord, decode_outcome};
 #[cfg(doc)]
 use crate::{App, Apps, Call};
 
@@ -80,14 +80,14 @@ pub enum Event {
     /// [`App::check_originate`].
     Originate(Bytes),
     /// The outcome of a task started with [`Call::run_task`]. It is delivered once, on the call's
-    /// owner at that time.
+    /// owner at that time, unless the call has ended.
     Task {
         /// The id passed to `run_task`.
         id: TaskId,
         /// The function's result, or why there is none.
         outcome: TaskOutcome,
     },
-    /// The outcome of an operation on [`Call::shared`].
+    /// The outcome of an operation on [`Call::shared`], or the loss of a lock.
     Shared {
         /// The id passed to the operation.
         id: TaskId,
@@ -117,10 +117,7 @@ impl Event {
             return Self::Task { id, outcome };
         }
 
-        let decode = |bytes: Bytes| {
-            postcard::from_bytes(&bytes).map_err(|error| TaskError::Failed(error.to_string()))
-        };
-        let outcome = outcome.and_then(decode);
+        let outcome = decode_outcome(outcome);
         Self::Shared { id, outcome }
     }
 }

@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use callring_base::task::{Task, TaskId};
+use callring_base::extension::{Extensions, Suffix, Tag, append};
+use callring_base::task::{Task, TaskError, TaskId, TaskOutcome};
 use callring_base::time::millis;
 use serde::{Deserialize, Serialize};
 
@@ -15,6 +16,14 @@ use crate::call::Call;
 /// The task function name under which an operation is stored in the call's record. The protocol
 /// core executes such a task itself, instead of passing it to the runtime.
 pub const FUNCTION: &str = "callring-shared";
+
+/// The lifetime of a lock's value after each write. A lock whose call is lost expires after it.
+pub const LOCK_LEASE: Duration = Duration::from_secs(120);
+/// The interval at which a call renews its lock.
+pub const LOCK_RENEWAL: Duration = Duration::from_secs(30);
+
+/// The extension field of a [`SharedRequest`] with its [`LockPhase`].
+const LOCK_PHASE: Tag = 1;
 
 /// Uniquely identifies one write to a shared record. Versions are not ordered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,6 +81,55 @@ pub struct SharedRequest {
     pub change: Option<Change>,
 }
 
+/// The purpose of a lock's write (NAMES.md N28). Records store the index of the variant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LockPhase {
+    /// It creates the value, and the application awaits its outcome.
+    Acquire,
+    /// It extends the value's lifetime.
+    Renew,
+    /// It has begun as one of the above, but the call has given up the lock since.
+    Undo,
+    /// It removes the value.
+    Release,
+}
+
+impl SharedRequest {
+    /// Returns the task that performs this operation, as part of a lock if there is a phase.
+    #[must_use]
+    pub fn task(&self, phase: Option<LockPhase>) -> Task {
+        let mut fields = Extensions::default();
+        if let Some(phase) = phase {
+            fields.set(LOCK_PHASE, &phase);
+        }
+
+        let mut payload = Vec::new();
+        append(self, &mut payload);
+        payload.extend(fields.encode());
+        Task::new(FUNCTION, payload)
+    }
+
+    /// Returns the operation and the phase of a task that belongs to a lock. A payload that does
+    /// not decode belongs to none, and its task fails when it runs.
+    #[must_use]
+    pub fn of_lock(task: &Task) -> Option<(Self, LockPhase)> {
+        if task.name != FUNCTION {
+            return None;
+        }
+        let (request, suffix) = Suffix::split(&task.payload).ok()?;
+        let phase = suffix.finish().ok()?.get(LOCK_PHASE).ok()??;
+        Some((request, phase))
+    }
+}
+
+/// Decodes the outcome of an operation's task.
+///
+/// # Errors
+/// If the task has failed, or its result is not a record.
+pub fn decode_outcome(outcome: TaskOutcome) -> Result<SharedRecord, TaskError> {
+    postcard::from_bytes(&outcome?).map_err(|error| TaskError::Failed(error.to_string()))
+}
+
 /// A handle on one shared record, returned by [`Call::shared`].
 ///
 /// Each method starts a task with the given `id`, like [`Call::run_task`]. The task is first stored
@@ -98,7 +156,7 @@ impl<S> SharedName<'_, '_, S> {
 
     /// Reads the record.
     pub fn get(self, id: TaskId) {
-        self.submit(id, None);
+        self.submit(id, None, None);
     }
 
     /// Writes the value. It expires after `lasts`, which is capped at [`Self::LASTS_MAX`].
@@ -117,6 +175,26 @@ impl<S> SharedName<'_, '_, S> {
         lasts: Duration,
     ) {
         self.change(id, Precondition::At(seen), Some(value.into()), lasts);
+    }
+
+    /// Takes a lock: writes the value if the record has none, and keeps it until the call ends, in
+    /// whatever way. [`SharedRecord::written`] shows whether the call has got the lock. After an
+    /// error it has not.
+    ///
+    /// The lock keeps its `id` and counts as one of the call's tasks. [`Call::cancel_task`] or
+    /// another task with that `id` releases it early. It does not keep a lingering call alive.
+    ///
+    /// callring renews the lock every 30 s, which changes its version, and the value expires 120 s
+    /// after the last renewal. That frees the lock of a call that is lost with all its replicas. If
+    /// a renewal finds no value, it takes the lock again. If it finds another value, as it may
+    /// after a long outage, the lock is lost: [`Event::Shared`] arrives again, without `written`.
+    pub fn lock(self, id: TaskId, value: impl Into<Bytes>) {
+        let change = Change {
+            only: Precondition::At(None),
+            value: Some(value.into()),
+            lasts_ms: millis(LOCK_LEASE),
+        };
+        self.submit(id, Some(change), Some(LockPhase::Acquire));
     }
 
     /// Removes the value.
@@ -141,13 +219,12 @@ impl<S> SharedName<'_, '_, S> {
             value,
             lasts_ms: millis(lifetime.min(Self::LASTS_MAX)),
         };
-        self.submit(id, Some(change));
+        self.submit(id, Some(change), None);
     }
 
-    fn submit(self, id: TaskId, change: Option<Change>) {
+    fn submit(self, id: TaskId, change: Option<Change>, phase: Option<LockPhase>) {
         let name = self.name.to_owned();
-        let payload = postcard::to_stdvec(&SharedRequest { name, change })
-            .expect("writing to a Vec cannot fail");
-        self.call.run_task(id, Task::new(FUNCTION, payload));
+        let task = SharedRequest { name, change }.task(phase);
+        self.call.run_task(id, task);
     }
 }

@@ -218,7 +218,9 @@ fn duration_query(url: &str, invite: &Message) -> Task {
         "from": header_uri(invite, "From"),
         "to": header_uri(invite, "To"),
     });
-    Task::post(url, &body).timeout(DURATION_TIMEOUT)
+    Task::post(url, &body)
+        .timeout(DURATION_TIMEOUT)
+        .best_effort()
 }
 
 /// Restarts the hang-up timer with the duration in `body`. Returns false if `body` has none.

@@ -99,6 +99,17 @@ pub const TASK_BYTES_MAX: usize = 16 * 1_024;
 /// application's state, and is not stored in the record.
 pub const STATE_TASK_BYTES_MAX: usize = 64 * 1_024;
 
+/// The maximum number of runs of a task by one owner after its call has ended. With the pauses
+/// between them, they take five minutes. The task is then given up and reported.
+pub const FINAL_TASK_ATTEMPTS_MAX: u32 = 15;
+/// The pause before the first retry of such a task. It doubles with each further failure.
+pub const TASK_RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
+/// The longest pause before a retry.
+pub const TASK_RETRY_PAUSE_MAX: Duration = Duration::from_secs(30);
+/// The maximum number of ended calls that a shard keeps in order to retry their tasks. Beyond it, a
+/// task that fails is given up and reported at once.
+pub const FINAL_TASK_CALLS_MAX: usize = 32_768;
+
 /// The maximum size in bytes of an originate request with an idempotency key. Larger ones are
 /// rejected.
 pub const ORIGINATE_BYTES_MAX: usize = 64 * 1_024;

@@ -404,6 +404,10 @@ pub struct OutcomeSummary {
     pub requests_rejected: Vec<(String, u64)>,
     /// The configured CDR sinks.
     pub cdr_sinks: Vec<CdrSinkSummary>,
+    /// Gauge: ended calls with unfinished tasks that no other member would run if this one stopped.
+    /// Only the node itself reads it.
+    #[serde(skip)]
+    pub final_tasks_uncovered: u64,
 }
 
 /// The delivery state of a CDR sink.

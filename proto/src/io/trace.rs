@@ -134,6 +134,15 @@ pub enum Step {
         /// What has happened, and why.
         text: String,
     },
+    /// A task has failed for good, and its call's application does not learn of that. This is
+    /// emitted even without tracing. The runtime reports it as a service error, and does not add it
+    /// to the trace.
+    TaskAbandoned {
+        /// The name of the task's function.
+        function: String,
+        /// Why it has failed.
+        error: String,
+    },
 }
 
 /// A request that was rejected without starting a call.

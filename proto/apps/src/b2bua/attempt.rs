@@ -145,7 +145,7 @@ pub(super) fn respond_to_caller(call: &mut Call<'_>, reply: Reply) {
 /// target.
 fn start_route(router: &dyn Router, call: &mut Call<'_>, invite: &Message, task: Option<Task>) {
     match task {
-        Some(task) => call.run_task(ROUTE_TASK, task),
+        Some(task) => call.run_task(ROUTE_TASK, task.best_effort()),
         None => dial_next(router, call, invite),
     }
 }

@@ -53,7 +53,7 @@ impl ForkDriver<LegId> for Driver<'_> {
     }
 
     fn push(&mut self, number: TaskId, task: Task) {
-        self.call.run_task(PUSH_TASK + number, task);
+        self.call.run_task(PUSH_TASK + number, task.best_effort());
     }
 
     fn set_timer(&mut self, timer: ForkTimer, after: Duration) {

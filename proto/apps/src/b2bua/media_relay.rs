@@ -709,7 +709,8 @@ pub(super) fn free_at_once(call: &mut Call<'_, Relayed>) {
             },
         };
         let payload = postcard::to_stdvec(&request).expect("writing to a Vec cannot fail");
-        call.run_task(id, Task::new(TASK, payload));
+        // An engine removes a silent session itself, so a failure needs no retry.
+        call.run_task(id, Task::new(TASK, payload).best_effort());
     }
 }
 
@@ -741,7 +742,7 @@ fn send_to_engine(call: &mut Call<'_, Relayed>, needed: NeededOp, hold: Option<S
         is_optional: false,
     });
 
-    call.run_task(ENGINE_TASK, Task::of_state(TASK));
+    call.run_task(ENGINE_TASK, Task::of_state(TASK).best_effort());
 }
 
 impl App for Relay {

@@ -231,7 +231,7 @@ pub(super) fn on_refer(
             // `ContinueCall` makes the CDR record the transferee's end as the end of the call.
             call.at(transferee).push_command(Command::ContinueCall);
             if let Some(task) = webhook {
-                call.run_task(plan::ROUTE_TASK, task);
+                call.run_task(plan::ROUTE_TASK, task.best_effort());
             }
         }
         Err(rejection) => {

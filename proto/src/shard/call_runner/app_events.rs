@@ -164,8 +164,11 @@ impl CallRunner<'_> {
         call.accounting.note_cause(None, outcome);
         call.faulted = true;
         call.state = call.app.fresh(); // discard inconsistent or oversized state
-        call.timers.clear();
-        call.tasks.clear();
+        // A lingering application handles the failures of its tasks itself, so they are not retried
+        // without it. Any other keeps the tasks that do not need its state, such as a debit.
+        let lingers = call.lingering.is_some();
+        call.tasks.discard(|task| lingers || task.of_state);
+        call.close();
         call.deferred.clear();
 
         for leg in call.sip.legs_mut() {
@@ -238,7 +241,7 @@ impl CallRunner<'_> {
             Command::ServerChallenge(key, server) => self.cx.peers.challenges.insert(key, server),
             Command::SetTimer(id, after) => call.set_timer(id, now + after),
             Command::CancelTimer(id) => call.timers.retain(|(other, _)| *other != id),
-            Command::RunTask(id, task) => call.tasks.add(id, task),
+            Command::RunTask(id, task) => call.tasks.add(id, task, call.sip.ended()),
             Command::CancelTask(id) => call.tasks.cancel(id),
             Command::Signal(to, body) => self.cx.send_signal(to, body, now),
             Command::FindPhones(user) => request_bindings(self.cx, self.key, &user, now),
@@ -326,7 +329,9 @@ impl CallRunner<'_> {
             phones,
             is_user,
         };
-        self.deliver_call_event(event, now);
+        if !self.call.tasks.is_closed() {
+            self.deliver_call_event(event, now);
+        }
         moved_legs
     }
 

@@ -16,10 +16,11 @@ mod reconnect;
 mod record;
 mod requests;
 mod server_probe;
+mod task_outcome;
 
 use bytes::Bytes;
-use callring_app::Event;
 use callring_app::internal_dialog::is_internal;
+use callring_app::{Event, TaskError};
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
 use callring_base::limits::{PEERS_PER_CALL_MAX, T1_X64};
@@ -34,6 +35,7 @@ pub(crate) use self::dial::{FlowSelection, apply_peer_rules, note_overload};
 pub(crate) use self::in_dialog_auth::{InDialogAuth, SenderCheck};
 use self::reconnect::FlowRepair;
 use self::requests::RequestSender;
+pub(crate) use self::task_outcome::RetryRoom;
 use super::call_state::{ActiveCall, InstantCount};
 use super::common::{GatedOutput, Trigger, earliest};
 use super::context::ShardContext;
@@ -130,9 +132,9 @@ impl CallRunner<'_> {
                     continue;
                 }
 
-                if let Some(event) = self.call.tasks.take_rejected() {
+                if let Some(rejected) = self.call.tasks.take_rejected() {
                     has_changed = true;
-                    self.deliver_call_event(event, now);
+                    self.on_task_rejected(rejected, now);
                     continue;
                 }
                 break;
@@ -146,6 +148,10 @@ impl CallRunner<'_> {
 
         has_changed |= self.call.lingering.is_some() && self.update_lingering();
         has_changed |= self.update_accounting(now);
+        // The accounting has an end only if all legs have ended, and is the cheaper check.
+        if self.call.accounting.end.is_some() && self.call.sip.ended().is_some() {
+            self.call.close();
+        }
         if self.call.lingering.is_none() {
             self.call.sip.compact();
         }
@@ -297,7 +303,7 @@ impl CallRunner<'_> {
 
     /// Processes the expired timers. The call must then be driven. Their actions are deferred while
     /// this member is cut off from the majority, which may have taken the call over.
-    pub(crate) fn on_deadline(&mut self, now: Instant) {
+    pub(crate) fn on_deadline(&mut self, room: RetryRoom, now: Instant) {
         let last = self.call.timer_rounds;
         let rounds = if last.at == now {
             last.count.saturating_add(1)
@@ -327,15 +333,17 @@ impl CallRunner<'_> {
         let is_postponed =
             is_action_due && !self.cx.cluster.connectivity_mut().may_act(self.key, now);
         self.call.postponed_until = is_postponed.then(|| now + TIMER_RETRY_DELAY);
-        let events = if is_postponed {
-            Vec::new()
-        } else {
-            self.call.take_due(now)
-        };
 
-        let mut has_changed = !events.is_empty();
-        for event in events {
-            self.deliver_call_event(event, now);
+        let mut has_changed = false;
+        if is_action_due && !is_postponed {
+            for event in self.call.take_due_timers(now) {
+                has_changed = true;
+                self.deliver_call_event(event, now);
+            }
+            while let Some(pending) = self.call.tasks.take_timed_out(now) {
+                self.on_task_outcome(pending, Err(TaskError::TimedOut), room, now);
+            }
+            self.call.tasks.wake_delayed(now);
         }
 
         self.flow_repair().watch_unresponsive(now);
@@ -386,7 +394,7 @@ impl CallRunner<'_> {
 
         if call.sip.is_legless() {
             call.takeover_started = None; // no UA is waiting for the first output
-            if call.timers.is_empty() && call.tasks.is_idle() {
+            if call.timers.is_empty() && !call.tasks.is_any_awaited() {
                 call.end_lingering();
                 return true;
             }

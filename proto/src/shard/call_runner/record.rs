@@ -237,6 +237,8 @@ impl CallRunner<'_> {
     pub(crate) fn replicate_denied_end(&mut self, now: Instant) {
         self.call.sip.abandon();
         self.call.end_lingering();
+        self.call.tasks.discard(|_| true); // the call that won runs its own
+        self.call.close();
         self.call.accounting.cdr = None; // the call that won has the CDR
 
         let state = stored::encode_call(self.call, self.call.app_state(), now);

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use callring_app::{AnyApp, AppStateError, Apps, Event, InDialogRequest, SignalRejection, TimerId};
 use callring_base::flow::Flow;
+use callring_base::ids::CallId;
 use callring_base::limits::PEERS_PER_CALL_MAX;
+use callring_base::task::{TaskOrigin, TaskRun};
 use callring_base::time::{Duration, Instant};
 use callring_sip::call::SipCall;
 use callring_sip::dialog::{Dialog, DialogRole, DialogState};
@@ -21,7 +23,7 @@ use super::index_entry::IndexEntry;
 use super::lingering::Lingering;
 use super::pending_setup::PendingSetup;
 use super::snapshot::CallSnapshot;
-use super::tasks::Tasks;
+use super::tasks::{PendingTask, Tasks};
 use crate::shard::common::earliest;
 
 /// The maximum number of application timers per call. Further timers are not set.
@@ -204,9 +206,35 @@ impl ActiveCall {
             if !self.app.forwards_events() || self.sip.refer_expiry().is_none() {
                 self.state = self.app.fresh();
             }
-            self.timers.clear();
-            self.tasks.clear();
         }
+    }
+
+    /// Ends the application's timers and releases its locks, once it has received its last event.
+    pub(crate) fn close(&mut self) {
+        self.timers.clear();
+        self.tasks.close();
+    }
+
+    /// Returns whether the call has ended, and is kept until its remaining tasks have succeeded.
+    pub(crate) fn has_final_tasks(&self) -> bool {
+        self.tasks.final_tasks().next().is_some() && self.sip.ended().is_some()
+    }
+
+    /// Returns the idempotency key of one of the tasks of this call, whose key is `key`.
+    pub(crate) fn idempotency_key(&self, key: CallId, pending: &PendingTask) -> String {
+        let run = TaskRun {
+            key,
+            number: pending.number,
+            epoch: 0,
+            task: pending.task.clone(),
+            origin: self.task_origin(),
+        };
+        run.idempotency_key()
+    }
+
+    pub(crate) fn task_origin(&self) -> TaskOrigin {
+        let ticket = self.ticket();
+        TaskOrigin::Call { ticket }
     }
 
     /// Returns whether an idempotent originate request created the call.
@@ -215,7 +243,7 @@ impl ActiveCall {
     }
 
     /// Identifies the idempotent originate request that has created the call, if any.
-    pub(crate) fn ticket(&self) -> Option<u64> {
+    fn ticket(&self) -> Option<u64> {
         self.lingering.as_ref()?.ticket
     }
 
@@ -234,7 +262,7 @@ impl ActiveCall {
             app_state,
             timers,
             age_ms,
-            tasks,
+            mut tasks,
             mut peers,
             user,
             lingering,
@@ -271,6 +299,10 @@ impl ActiveCall {
         let mut accounting = accounting.unwrap_or_else(|| Accounting::new(&sip));
         if with_cdr && accounting.cdr.is_none() {
             accounting.enable_cdr(&sip, CdrCoverage::Partial);
+        }
+
+        if sip.ended().is_some() {
+            tasks.close();
         }
 
         Ok(Self {
@@ -326,23 +358,21 @@ impl ActiveCall {
         }
     }
 
-    /// Returns whether an application timer has expired or a task has timed out.
+    /// Returns whether an application timer has expired, or a task has timed out or is to start.
     pub(crate) fn has_due(&self, now: Instant) -> bool {
         let is_task_late = self.tasks.next_deadline().is_some_and(|at| at <= now);
         is_task_late || self.timers.iter().any(|(_, at)| *at <= now)
     }
 
-    /// Removes the expired timers, earliest first, and the timed-out tasks, and returns their
-    /// events.
-    pub(crate) fn take_due(&mut self, now: Instant) -> Vec<Event> {
+    /// Removes the expired timers, earliest first, and returns their events.
+    pub(crate) fn take_due_timers(&mut self, now: Instant) -> Vec<Event> {
         let mut due: Vec<_> = self
             .timers
             .extract_if(.., |(_, at)| *at <= now)
             .map(|(id, at)| (at, id))
             .collect();
         due.sort_unstable();
-        let timers = due.into_iter().map(|(_, id)| Event::Timer(id));
-        timers.chain(self.tasks.take_timed_out(now)).collect()
+        due.into_iter().map(|(_, id)| Event::Timer(id)).collect()
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {

@@ -56,9 +56,14 @@ impl CallsHandler<'_> {
             return Hibernation::Inactive;
         };
 
-        // A call that is over, has no record and has no output at the gate leaves nothing behind.
+        // A call that is over, has no record, no final task and no output at the gate leaves
+        // nothing behind.
         let has_no_record = || cluster.owned(key).is_unreplicated();
-        if call.sip.is_terminated() && has_no_record() && !cluster.owned(key).is_holding() {
+        if call.sip.is_terminated()
+            && has_no_record()
+            && !call.has_final_tasks()
+            && !cluster.owned(key).is_holding()
+        {
             self.cx.cluster.owned_mut(key).forget();
             self.drop_call(key, now);
             return Hibernation::Inactive;

@@ -13,7 +13,7 @@ use callring_base::flow::Flow;
 use callring_base::ids::CallId;
 use callring_base::limits::HELD_OUTPUTS_PER_CALL_MAX;
 use callring_base::reason::{EndedBy, Reason};
-use callring_base::task::{TaskOrigin, TaskOutcome, TaskRun};
+use callring_base::task::{TaskOutcome, TaskRun};
 use callring_base::time::Instant;
 use callring_sip::call::ResponseDisposition;
 use callring_sip::dialog::{DialogState, has_sdp};
@@ -379,9 +379,10 @@ impl CallsHandler<'_> {
     /// Runs a call's expired timers.
     pub(crate) fn on_deadline(&mut self, key: CallId, now: Instant) {
         self.resume(key, now);
+        let room = self.retry_room(key);
         if let Some(mut runner) = self.runner(key) {
             runner.call.index.deadline = None;
-            runner.on_deadline(now);
+            runner.on_deadline(room, now);
             self.drive(key, Trigger::Timer, now);
         }
     }
@@ -408,17 +409,17 @@ impl CallsHandler<'_> {
     /// Starts a task that the gate has released.
     pub(crate) fn begin_task(&mut self, key: CallId, number: u32, now: Instant) {
         let epoch = self.cx.cluster.owned(key).epoch();
-        let call = self.calls.get_mut(key);
-        let task = call.and_then(|call| call.tasks.begin(number, now));
-
-        // The task may have been cancelled meanwhile.
-        let (Some((id, task)), Some(epoch)) = (task, epoch) else {
+        let Some(mut runner) = self.runner(key) else {
             return;
         };
 
-        let runner = self.runner(key);
-        let ticket = runner.as_ref().and_then(|runner| runner.call.ticket());
-        let Some(task) = runner.and_then(|mut runner| runner.with_payload(id, task)) else {
+        // The task may have been cancelled meanwhile.
+        let (Some((id, task)), Some(epoch)) = (runner.call.tasks.begin(number, now), epoch) else {
+            return;
+        };
+
+        let origin = runner.call.task_origin();
+        let Some(task) = runner.with_payload(id, task) else {
             return self.drive(key, Trigger::Input, now);
         };
 
@@ -427,7 +428,7 @@ impl CallsHandler<'_> {
             number,
             epoch,
             task,
-            origin: TaskOrigin::Call { ticket },
+            origin,
         }));
         if self.finish_run(key, now) == Drive::Again {
             self.drive(key, Trigger::Input, now);
@@ -448,25 +449,22 @@ impl CallsHandler<'_> {
             return;
         }
 
+        let room = self.retry_room(key);
         let Some(mut runner) = self.runner(key) else {
             return;
         };
 
-        let has_ended = runner.call.sip.ended().is_some();
         // Like a timeout, a failed task may merely show that this member is cut off.
         let trigger = if outcome.is_err() {
             Trigger::Timer
         } else {
             Trigger::Input
         };
-        let Some(event) = runner.call.tasks.finish(run.number, outcome) else {
+        let Some(pending) = runner.call.tasks.take_running(run.number) else {
             return;
         };
 
-        if !has_ended {
-            runner.deliver_call_event(event, now);
-        }
-        runner.note_app_change(now);
+        runner.on_task_outcome(pending, outcome, room, now);
         self.drive(key, trigger, now);
     }
 }

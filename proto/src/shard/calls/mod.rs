@@ -7,6 +7,7 @@
 
 mod counts;
 mod ended;
+pub(super) mod final_tasks;
 mod hibernate;
 mod inputs;
 mod refresh_window;
@@ -211,7 +212,7 @@ impl CallsHandler<'_> {
         runner.uncount_ended_legs(now);
 
         let busy =
-            !runner.call.tasks.is_empty() || runner.call.sip.find(Leg::has_open_request).is_some();
+            runner.call.tasks.is_busy() || runner.call.sip.find(Leg::has_open_request).is_some();
         let was_busy = std::mem::replace(&mut runner.call.index.is_busy, busy);
         if busy != was_busy {
             runner.cx.cluster.owned_mut(key).set_busy(busy);
@@ -219,6 +220,7 @@ impl CallsHandler<'_> {
         self.refreshes.update(runner.cx, key, runner.call, now);
 
         let outcome = take_new_invite_outcome(runner.call);
+        let may_have_final_tasks = runner.call.tasks.is_closed() && !runner.call.tasks.is_empty();
 
         let has_just_ended = self.calls.recount(&mut self.cx.peers, key, now);
         if has_just_ended
@@ -231,6 +233,10 @@ impl CallsHandler<'_> {
                 // call.
                 self.retain_tombstone(key, now, now);
             }
+        }
+
+        if may_have_final_tasks || self.calls.with_final_tasks.contains(&key) {
+            self.track_final_tasks(key, now);
         }
 
         if let Some(outcome) = outcome {

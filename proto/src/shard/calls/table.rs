@@ -83,6 +83,8 @@ pub(crate) struct CallTable {
     /// Ended originated calls, each with the time until which its last record (its tombstone) is
     /// retained to recognise a repeated originate request. Roughly oldest first.
     pub(super) tombstones: VecDeque<(CallId, Instant)>,
+    /// The ended calls that are kept for their tasks: see [`super::final_tasks`].
+    pub(super) with_final_tasks: BTreeSet<CallId>,
     /// The number of live calls per source: see `IndexEntry::source_hash`.
     calls_by_source: Counts,
     /// The hasher for a [`SourceHash`], keyed alike on all shards.
@@ -145,6 +147,7 @@ impl CallTable {
             calls_by_position: Counts::new(hasher),
             legless: 0,
             tombstones: VecDeque::new(),
+            with_final_tasks: BTreeSet::new(),
             calls_by_source: Counts::new(hasher),
             source_hasher: KeyedState::new(secret(b"caller 1"), secret(b"caller 2")),
             node_counts,
@@ -342,6 +345,7 @@ impl CallTable {
             self.deadlines.remove(&(at, key));
         }
 
+        self.with_final_tasks.remove(&key);
         self.legless = self.legless.saturating_sub(call.index.is_legless.into());
         if call.index.is_counted {
             self.uncount(key, call.index.source_hash);

@@ -14,6 +14,7 @@ use callring_sip::method::Method;
 
 use super::Shard;
 use crate::io::{ControlRequest, ControlResponse, Coverage};
+use crate::shard::calls::final_tasks;
 use crate::shard::common::{GatedOutput, Trigger, key_of_user, position_key};
 use crate::shard::context::NO_REPLY;
 use crate::shard::inspect::{self, Inspector, ScanResult};
@@ -176,6 +177,8 @@ impl Shard {
                         connections,
                         now,
                     );
+                    summary.outcomes.final_tasks_uncovered =
+                        final_tasks::uncovered(&self.calls, &self.cx).count() as u64;
                     summary.subscriptions = self.subscriptions.len() as u64;
                     summary.missing_registrations = self.registrar.spares.missing(&self.cx.peers);
 

@@ -187,6 +187,12 @@ impl Shard {
         self.cdrs.log_unreplicated(&self.cx, now);
     }
 
+    /// Logs the tasks of ended calls that no other member would run. Call it before a node without
+    /// a store stops.
+    pub fn log_unfinished_tasks(&self) {
+        super::calls::final_tasks::log_uncovered(&self.calls, &self.cx);
+    }
+
     /// Returns this member's id.
     #[must_use]
     pub fn me(&self) -> MemberId {

@@ -47,6 +47,16 @@ impl Inspector<'_> {
         is_listed.then_some(record.ballot.owner.node)
     }
 
+    /// Returns whether an ended call would have been purged by now, but for its tasks.
+    pub(crate) fn is_kept_for_tasks(&self, key: CallId, now: Instant) -> bool {
+        let Some(call) = self.calls.get(key).filter(|call| call.has_final_tasks()) else {
+            return false;
+        };
+        let age_ms = millis(now.since(call.started));
+        let end = call.accounting.end;
+        end.is_some_and(|end| age_ms.saturating_sub(end.at_ms) > millis(T1_X64))
+    }
+
     /// Returns a call's entry for a listing.
     pub(crate) fn summary(&self, key: CallId, now: Instant) -> Option<CallSummary> {
         let (record, owned) = self.cx.cluster.records().get(key)?;

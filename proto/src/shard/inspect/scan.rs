@@ -73,6 +73,9 @@ impl ScanFilter for CallFilter {
         if inspector.cx.cluster.owned(key).is_kept_for_absent(now) {
             return None;
         }
+        if inspector.is_kept_for_tasks(key, now) {
+            return None;
+        }
         inspector
             .summary(key, now)
             .filter(|summary| self.matches(summary))

@@ -71,6 +71,7 @@ pub(crate) fn summary(
             requests_rejected: cx.stats.rejected_requests.list(),
             redials: cx.stats.redials.list(),
             cdr_sinks: cdrs.summaries(cx),
+            final_tasks_uncovered: 0,
         },
         auth: cx.stats.auth.list(),
         flows: cx.stats.flows(totals.unreachable),

@@ -110,6 +110,7 @@ impl Reconciler<'_> {
             kept.merge_dialogs(&lost);
         }
 
+        kept.call.tasks.skip_numbers_of(&lost.call.tasks);
         kept.call.app.on_reconciled(&mut *kept.call.state);
         redate_uncommitted_answer(&mut kept, &lost, now);
 

@@ -19,6 +19,7 @@ use callring_base::task::{TaskError, TaskOutcome, TaskRun};
 use callring_base::time::{Duration, Instant, millis};
 use callring_cluster::named_record::AgedState;
 use callring_cluster::wire::{Ending, RelayPayload};
+use callring_sip::locator::Sealer;
 use serde::{Deserialize, Serialize};
 
 use self::value::SharedValue;
@@ -172,6 +173,12 @@ pub(crate) fn owned_value(cx: &ShardContext, name: &str, now: Instant) -> Option
     SharedValue::read(aged).into_value()
 }
 
+/// Identifies the write of a call's task, and becomes the version of the written value. It omits
+/// the epoch, so a successor that repeats the task is recognised.
+pub(crate) fn write_hash(sealer: &Sealer, call: CallId, number: u32) -> u64 {
+    sealer.position(&[&call.to_bytes()[..], &number.to_be_bytes()].concat())
+}
+
 /// Applies a request to a shared record that this shard owns.
 pub(crate) fn serve(
     cx: &mut ShardContext,
@@ -191,9 +198,7 @@ pub(crate) fn serve(
     let age_ms = millis(age);
     let mut value = SharedValue::read(AgedState { state, age_ms });
 
-    // The hash omits the epoch, so a successor that repeats the task is recognised.
-    let named = [&run.call.to_bytes()[..], &run.number.to_be_bytes()].concat();
-    let hash = cx.ids.sealer.position(&named);
+    let hash = write_hash(&cx.ids.sealer, run.call, run.number);
     let adds_value = change.as_ref().is_some_and(|change| change.value.is_some());
     let before = value.result_for(hash);
 

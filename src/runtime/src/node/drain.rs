@@ -280,6 +280,12 @@ impl NodeRuntime {
         self.wait_for_zero(pending, Instant::now() + CDR_TIME).await;
     }
 
+    /// Waits for the tasks of ended calls that no other member would run, up to the deadline.
+    pub(crate) async fn wait_for_final_tasks(&self, deadline: Instant) {
+        let uncovered = |summary: &Summary| summary.outcomes.final_tasks_uncovered;
+        let _ = timeout_at(deadline, self.wait_for_zero(uncovered, deadline)).await;
+    }
+
     /// Waits until `gauge` is zero or the deadline passes. Returns its last value.
     async fn wait_for_zero(&self, gauge: fn(&Summary) -> u64, deadline: Instant) -> u64 {
         loop {

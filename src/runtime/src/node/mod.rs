@@ -289,7 +289,7 @@ impl Node {
     /// - After [`Node::hang_up_at_stop`], the node hangs them up without waiting for them to end.
     /// - Otherwise, a node with a store writes them there and stops at once.
     /// - A node without a store waits for them to end. After the timeout, it hangs them up if no
-    ///   other member is live.
+    ///   other member is live. Within the same timeout, it waits for the tasks of ended calls.
     ///
     /// # Errors
     /// [`DrainTimeout`] if calls remained. The node has still stopped, and other members take over
@@ -307,6 +307,9 @@ impl Node {
         let deadline = tokio::time::Instant::now() + self.runtime.stop_timeout;
         let drained = self.runtime.drain_to_stop().await;
         self.runtime.wait_for_audio_streams(streams, deadline).await;
+        if self.runtime.store.is_none() {
+            self.runtime.wait_for_final_tasks(deadline).await;
+        }
         self.runtime.wait_for_cdrs().await;
 
         self.shutdown().await;

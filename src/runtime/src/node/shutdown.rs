@@ -6,14 +6,16 @@
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::NodeRuntime;
 use crate::membership::control::Command;
 use crate::shard::LocalInput;
 use crate::util::{locked, spawn_blocking};
 
-/// The timeout for the whole shutdown.
+/// How long a shutdown first waits for the tasks of ended calls that no other member would run.
+const FINAL_TASK_TIME: Duration = Duration::from_secs(2);
+/// The timeout for the rest of the shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for announcing the leave.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -23,12 +25,15 @@ pub const LEAVE_FLUSH: Duration = Duration::from_millis(50);
 /// store.
 const SHARD_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Shuts the node down within [`SHUTDOWN_TIMEOUT`], unless an earlier call has.
+/// Shuts the node down, unless an earlier call has.
 pub(crate) async fn shut_down(runtime: &NodeRuntime) {
     let mut stopping = runtime.stopping.lock().await;
     if std::mem::replace(&mut *stopping, true) {
         return;
     }
+
+    let deadline = Instant::now() + FINAL_TASK_TIME;
+    runtime.wait_for_final_tasks(deadline).await;
 
     if timeout(SHUTDOWN_TIMEOUT, stop_components(runtime))
         .await

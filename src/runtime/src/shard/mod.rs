@@ -416,6 +416,8 @@ impl<M: ShardMachine> ShardLoop<M> {
         let now = self.clock.now();
         if let Some((link, shard)) = self.store() {
             link.close(shard_index, shard, now).await;
+        } else if let Some(shard) = self.machine.shard() {
+            shard.log_unfinished_tasks();
         }
         if let Some(shard) = self.machine.shard() {
             shard.log_undelivered_cdrs(self.clock.now());

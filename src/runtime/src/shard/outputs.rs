@@ -15,6 +15,7 @@ use callring_proto::shard::{Shard, TaskRight};
 use super::trace_tap::{Direction, TraceEventKind, TraceTap};
 use super::{EXISTING_CALL_RESERVE, LocalInput, MemberLink, ShardLoop, ShardMachine};
 use crate::connections::ConnectionWriter;
+use crate::service_errors::{Service, ServiceKind};
 use crate::store::{HeldOutputs, StoreLink};
 use crate::udp::Datagram;
 use crate::udp::local_addresses::LocalAddresses;
@@ -84,6 +85,10 @@ impl<M: ShardMachine> ShardLoop<M> {
                     self.tasks.errors().report_invalid_response(key, error);
                 } else if let Step::Warning { text } = &*step {
                     self.tasks.errors().add_warning(key, text);
+                } else if let Step::TaskAbandoned { function, error } = &*step {
+                    let service = Service::new(ServiceKind::Task, function);
+                    let error = format!("given up after its call had ended; {error}");
+                    self.tasks.errors().report(&service, Some(key), &error);
                 } else if let Some(tap) = &self.tap {
                     tap.send(key, TraceEventKind::Step(step));
                 }

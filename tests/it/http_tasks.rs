@@ -1,0 +1,189 @@
+//! HTTP tasks between a real node and a real server: methods, headers, the idempotency key, and the
+//! tasks of an ended call at a node that stops.
+
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::mpsc::{Receiver, channel};
+
+use callring::tools::phone::AckRule;
+use callring::{App, Call, Event, Node, NodeConfig, Reply, Task};
+use tokio::runtime::Runtime;
+
+use crate::harness::{TIMEOUT, invite, new_phone, wait_for};
+
+const TOKEN: &str = "Bearer 6f1d0c1e";
+
+/// Rejects each call, and starts these tasks from its last event.
+struct AtEnd(Vec<Task>);
+
+impl App for AtEnd {
+    type State = ();
+
+    fn name(&self) -> &'static str {
+        "at-end"
+    }
+
+    fn on_event(&self, call: &mut Call<'_, ()>, event: Event) {
+        match event {
+            Event::Request { id, .. } => call.respond(id, Reply::new(486)),
+            Event::Ended { .. } => {
+                for (id, task) in (0..).zip(&self.0) {
+                    call.run_task(id, task.clone());
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+/// A received request, which awaits its response.
+struct Request {
+    head: Vec<String>,
+    body: String,
+    stream: TcpStream,
+}
+
+impl Request {
+    fn read(stream: TcpStream) -> Self {
+        let mut reader = BufReader::new(stream.try_clone().unwrap());
+        let lines = (&mut reader).lines().map(Result::unwrap);
+        let mut request = Self {
+            head: lines.take_while(|line| !line.is_empty()).collect(),
+            body: String::new(),
+            stream,
+        };
+
+        let length = request.values("content-length").pop();
+        let length = length.map_or(0, |length| length.parse().unwrap());
+        let mut body = reader.take(length);
+        body.read_to_string(&mut request.body).unwrap();
+        request
+    }
+
+    fn values(&self, name: &str) -> Vec<&str> {
+        let fields = self.head.iter().filter_map(|line| line.split_once(": "));
+        let named = fields.filter(|(other, _)| *other == name);
+        named.map(|(_, value)| value).collect()
+    }
+
+    fn respond(&self, status: &str, body: &str) {
+        let length = body.len();
+        let head = format!("HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: {length}");
+        write!(&self.stream, "{head}\r\n\r\n{body}").unwrap();
+    }
+}
+
+/// Starts a server, and returns its URL and its requests.
+fn server() -> (String, Receiver<Request>) {
+    let socket = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}/", socket.local_addr().unwrap());
+    let (sender, requests) = channel();
+    std::thread::spawn(move || {
+        let mut streams = socket.incoming().map(Result::unwrap);
+        streams.try_for_each(|stream| sender.send(Request::read(stream)).ok())
+    });
+    (url, requests)
+}
+
+fn config(tasks: Vec<Task>) -> NodeConfig {
+    let listen = SocketAddr::from(([127, 0, 0, 1], 0));
+    NodeConfig::standalone("n", listen, AtEnd(tasks))
+}
+
+/// Starts a node and places a call.
+fn after_call(runtime: &Runtime, config: NodeConfig) -> Node {
+    let node = runtime.block_on(Node::start(config)).unwrap();
+    let (_, response) = invite(&new_phone(), node.sip_addrs()[0].0, "x", AckRule::Same);
+    assert_eq!(response.status, 486);
+    node
+}
+
+/// Waits for a service error that contains `text`, and returns it.
+fn service_error(node: &Node, text: &str) -> String {
+    wait_for(|| {
+        let failing = node.tasks().errors().failing();
+        let found = failing.iter().find(|service| service.text.contains(text));
+        found
+            .map(|service| service.text.clone())
+            .ok_or_else(|| format!("{failing:?}"))
+    })
+}
+
+#[test]
+fn request_has_its_method_headers_and_idempotency_key() {
+    let (url, requests) = server();
+    let tasks = vec![
+        Task::delete(&url),
+        Task::get(&url).header("Authorization", TOKEN),
+        Task::patch(&url, &[1])
+            .header("Content-Type", "application/merge-patch+json")
+            .header("User-Agent", "billing"),
+        Task::post(&url, &[2]),
+        Task::put(&url, &[3]).header("IDEMPOTENCY-KEY", "own"),
+    ];
+    let runtime = Runtime::new().unwrap();
+    let node = after_call(&runtime, config(tasks));
+
+    let mut received = [(); 5].map(|()| requests.recv_timeout(TIMEOUT).unwrap());
+    received.sort_by_key(|request| request.head[0].clone());
+    let summaries = received.each_ref().map(|request| {
+        request.respond("200 OK", "");
+        let content_type = request.values("content-type").join(", ");
+        format!("{} {content_type} {}", request.head[0], request.body)
+    });
+    assert_eq!(
+        summaries.each_ref().map(|summary| summary.trim_end()),
+        [
+            "DELETE / HTTP/1.1",
+            "GET / HTTP/1.1",
+            "PATCH / HTTP/1.1 application/merge-patch+json [1]",
+            "POST / HTTP/1.1 application/json [2]",
+            "PUT / HTTP/1.1 application/json [3]",
+        ]
+    );
+
+    let [delete, get, patch, post, put] = &received;
+    assert_eq!(get.values("authorization"), [TOKEN]);
+    assert_eq!(patch.values("user-agent"), ["billing"]);
+    assert_eq!(put.values("idempotency-key"), ["own"]);
+    assert_eq!(post.values("idempotency-key").len(), 1);
+    assert_ne!(
+        post.values("idempotency-key"),
+        delete.values("idempotency-key")
+    );
+    runtime.block_on(node.shutdown());
+}
+
+#[test]
+fn stopping_node_waits_for_the_retry_of_a_charge() {
+    let (url, requests) = server();
+    let charge = Task::post(&url, &60).header("Authorization", TOKEN);
+    let runtime = Runtime::new().unwrap();
+    let node = after_call(&runtime, config(vec![charge]));
+
+    let first = requests.recv_timeout(TIMEOUT).unwrap();
+    first.respond("503 Service Unavailable", &format!("no {TOKEN} now"));
+    let error = service_error(&node, "503");
+    assert!(error.ends_with("no Bearer [redacted]"), "{error}");
+
+    let stopped = runtime.spawn(async move { node.stop().await });
+    for status in ["503 Service Unavailable", "200 OK"] {
+        let retry = requests.recv_timeout(TIMEOUT).unwrap();
+        assert_eq!(retry.head, first.head);
+        retry.respond(status, "");
+    }
+    runtime.block_on(stopped).unwrap().unwrap();
+}
+
+#[test]
+fn invalid_task_of_the_last_event_is_a_service_error() {
+    let (url, requests) = server();
+    let invalid = Task::get(&url).header("Authorization", &format!("{TOKEN}\n"));
+    let runtime = Runtime::new().unwrap();
+    let node = after_call(&runtime, config(vec![invalid]));
+
+    let error = service_error(&node, "authorization is not printable ASCII");
+    assert!(!error.contains(TOKEN), "{error}");
+    runtime.block_on(node.shutdown());
+    assert!(requests.try_recv().is_err());
+}
