@@ -9,7 +9,7 @@
 //! callring = { version = "0.2", default-features = false, features = ["testing"] }
 //! ```
 //!
-//! This test runs about 40 times, and each time the call's owner dies at another step. It would
+//! This test runs about 25 times, and each time the call's owner dies at another step. It would
 //! fail, and name the step, if the application kept its count outside its `State`.
 //!
 //! ```

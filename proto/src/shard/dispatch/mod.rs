@@ -617,6 +617,15 @@ impl Shard {
     pub fn next_deadline(&self) -> Option<Instant> {
         earliest([
             self.cx.cluster.next_deadline(),
+            self.next_component_deadline(),
+        ])
+    }
+
+    /// Like [`Shard::next_deadline`], but without the timers of the cluster layer. A test can
+    /// postpone those while nothing else happens.
+    #[must_use]
+    pub fn next_component_deadline(&self) -> Option<Instant> {
+        earliest([
             self.cx.dns.next_deadline(),
             self.pin_probes.next_deadline(),
             self.calls.next_deadline(),

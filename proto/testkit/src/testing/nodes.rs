@@ -1,11 +1,12 @@
 //! The nodes of a test cluster: their configuration, their replacement and their records.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use callring_proto::app::CdrSink;
-use callring_proto::base::ids::{CallId, MemberId};
+use callring_proto::base::ids::{CallId, MemberId, Version};
+use callring_proto::base::time::Instant;
 use callring_proto::cluster::RecordStatus;
 use callring_proto::cluster::policy::Replication;
 use callring_proto::cluster::view::{MemberInfo, MemberState};
@@ -14,13 +15,17 @@ use callring_proto::shard::{Scope, Shard, ShardConfig};
 
 use super::setup::Setup;
 use crate::node::{SIP_ADDRESS, member, member_info, shard_config};
-use crate::{World, Zone};
+use crate::{MS, World, Zone};
 
 pub(super) const COUNT: usize = 3;
 
 /// Members exchange heartbeats at this interval. At the default of 50 ms, an idle hour would take
 /// seconds to compute. Takeovers do not wait for it, because the simulation declares a node down.
 const SILENCE: Duration = Duration::from_secs(10);
+
+/// By how much the cluster layer's timers may be postponed. A node takes half of [`SILENCE`] for a
+/// stall.
+const POSTPONEMENT_MAX: Duration = Duration::from_secs(4);
 
 /// The counters that a node increments if it has disabled an application, and their meaning.
 const APP_FAULTS: [(&str, &str); 3] = [
@@ -42,6 +47,8 @@ pub(super) struct Nodes {
     pub(super) setup: Setup,
     /// The node that receives SIP messages and control requests.
     pub(super) ingress: usize,
+    /// The latest version of each record at each node.
+    versions: BTreeMap<(usize, CallId), Version>,
 }
 
 impl Nodes {
@@ -55,6 +62,7 @@ impl Nodes {
             world,
             setup,
             ingress: 0,
+            versions: BTreeMap::new(),
         }
     }
 
@@ -85,6 +93,19 @@ impl Nodes {
 
         let (info, config) = configure(&self.setup, node, id);
         self.world.restart(node, &info, config);
+    }
+
+    /// Advances time to `until` at most, past the periodic timers of the cluster layer. These then
+    /// fire once instead of many times. No frame or other timer is delayed.
+    pub(super) fn skip_ahead(&mut self, until: Instant) {
+        let now = self.world.now;
+        let is_busy = self.world.next_event().is_some_and(|at| at <= now + MS);
+        if is_busy {
+            return;
+        }
+
+        let timers = (0..COUNT).filter_map(|node| self.shard(node).next_component_deadline());
+        self.world.now = timers.fold(until.min(now + POSTPONEMENT_MAX), Instant::min);
     }
 
     pub(super) fn shard(&self, node: usize) -> &Shard {
@@ -124,6 +145,23 @@ impl Nodes {
             others.any(|node| self.shard(node).record_status(key).is_some())
         };
         self.owned_calls(owner).any(|(key, _)| !has_replica(key))
+    }
+
+    /// Describes how a node's records have changed since this was last called for it.
+    pub(super) fn record_change(&mut self, node: usize) -> Option<&'static str> {
+        let mut change = None;
+        for (key, status) in self.world.shards(node)[0].record_statuses() {
+            let previous = self.versions.insert((node, key), status.version);
+            if previous != Some(status.version) {
+                change = Some(match (status.owned, key.is_name()) {
+                    (true, false) => "changed the call without having replicated it",
+                    (false, false) => "stored a replica of the call",
+                    (true, true) => "changed a shared record without having replicated it",
+                    (false, true) => "stored a replica of a shared record",
+                });
+            }
+        }
+        change
     }
 
     /// Finds the call whose first leg has this Call-ID.

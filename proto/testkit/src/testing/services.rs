@@ -5,7 +5,8 @@ use std::collections::VecDeque;
 
 use callring_proto::app::{CdrSink, TaskOutcome, TaskRun};
 use callring_proto::base::cdr::{AgedCdr, Cdr, CdrReceipt};
-use callring_proto::base::task::TaskOrigin;
+use callring_proto::base::task::{FINAL_NUMBERS, TaskOrigin};
+use callring_proto::cluster::RecordStatus;
 
 /// A run of a task, with the node that has started it.
 pub(super) type Run = (usize, TaskRun);
@@ -39,8 +40,8 @@ pub(super) struct Services {
 
 impl Services {
     /// Accepts a run. Like a service that honours idempotency keys, it gives the repetition of a
-    /// completed task the earlier outcome.
-    pub(super) fn start(&mut self, node: usize, run: TaskRun) {
+    /// completed task the earlier outcome. `call` is the status of the call's record at `node`.
+    pub(super) fn start(&mut self, node: usize, run: TaskRun, call: Option<&RecordStatus>) {
         if is_cdr_delivery(&run) {
             return self.collect_cdrs(node, run);
         }
@@ -62,6 +63,14 @@ impl Services {
 
         let task = &mut self.tasks[index];
         task.runs += 1;
+
+        // A failure that no application receives causes a retry, which is a new attempt.
+        let outlives_call = run.number >= FINAL_NUMBERS || call.is_some_and(|call| call.ended);
+        if outlives_call && matches!(task.outcome, Some(Err(_))) {
+            task.outcome = None;
+            task.is_taken = false;
+        }
+
         match &task.outcome {
             Some(outcome) => self.finished.push_back(((node, run), outcome.clone())),
             None => task.pending.push((node, run)),

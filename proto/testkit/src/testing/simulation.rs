@@ -27,6 +27,9 @@ const WAIT_MAX: Duration = Duration::from_mins(1);
 /// The time for the immediate effects of an action. A round of replication takes 2 ms.
 const SETTLE: Duration = Duration::from_millis(20);
 
+/// The cluster is idle once it has had no input or output for this long.
+const IDLE_AFTER: Duration = Duration::from_secs(1);
+
 /// What happens after a node has died, and when.
 const RECOVERY: [(Duration, Recovery); 3] = [
     (Duration::from_millis(50), Recovery::DeclareDown),
@@ -54,6 +57,8 @@ pub(super) struct Simulation {
     /// The number of nodes that have been killed.
     pub(super) kills: usize,
     started: Instant,
+    /// When a node last had an input or output other than a frame, or has changed a record.
+    active_at: Instant,
     /// The remaining stages of replacing a dead node.
     recovery: VecDeque<(Instant, usize, Recovery)>,
     is_draining: bool,
@@ -79,6 +84,7 @@ impl Simulation {
             steps,
             kills: 0,
             started: now,
+            active_at: now,
             recovery: VecDeque::new(),
             is_draining: false,
             to_endpoints: VecDeque::new(),
@@ -249,6 +255,8 @@ impl Simulation {
             Recovery::Complete => {}
         }
 
+        self.active_at = self.nodes.world.now;
+
         // Every node has a new view. The last stage is still queued, so none of this is a step.
         for node in self.nodes.world.live() {
             self.observe(node, None);
@@ -296,7 +304,12 @@ impl Simulation {
         let own = timer.into_iter().chain(stage).min();
         let own = own.filter(|at| *at <= until);
 
-        if let Some(node) = self.nodes.world.step(own.unwrap_or(until)) {
+        let limit = own.unwrap_or(until);
+        if self.is_idle() {
+            self.nodes.skip_ahead(limit);
+        }
+
+        if let Some(node) = self.nodes.world.step(limit) {
             self.observe(node, None);
         } else if own.is_none() {
             return false;
@@ -311,6 +324,11 @@ impl Simulation {
             }
         }
         true
+    }
+
+    fn is_idle(&self) -> bool {
+        let is_changing = self.is_draining || !self.recovery.is_empty();
+        !is_changing && self.nodes.world.now >= self.active_at + IDLE_AFTER
     }
 
     /// Delivers one message or task outcome, and returns whether there was one.
@@ -388,9 +406,7 @@ impl Simulation {
     /// unless that was a timer or a frame.
     fn observe(&mut self, node: usize, input: Option<String>) {
         let mut events = Vec::from_iter(input);
-        if let Some(steps) = &mut self.steps {
-            events.extend(steps.record_change(&self.nodes, node).map(str::to_owned));
-        }
+        events.extend(self.nodes.record_change(node).map(str::to_owned));
 
         for sent in std::mem::take(&mut self.nodes.world.sent) {
             let message = flow::describe(&sent.message);
@@ -402,13 +418,15 @@ impl Simulation {
             let task = services::describe(&run);
             self.log(format!("node {node} starts {task}"));
             events.push(format!("started {task}"));
-            self.services.start(node, run);
+            let call = self.nodes.shard(node).record_status(run.key);
+            self.services.start(node, run, call.as_ref());
         }
         if let Some(response) = self.nodes.world.answers.pop_front() {
             self.control_response = Some(response);
         }
 
         if !events.is_empty() {
+            self.active_at = self.nodes.world.now;
             let event = format!("node {node} has {}", events.join(" and "));
             self.take_step(node, Some(&event));
         }

@@ -1,11 +1,6 @@
 //! Counts the steps of a scenario, which are the points at which its owner can be killed.
 
-use std::collections::BTreeMap;
 use std::panic::Location;
-
-use callring_proto::base::ids::{CallId, Version};
-
-use super::nodes::Nodes;
 
 /// A call of the test to a method that changes the cluster or waits for it.
 #[derive(Clone, Copy)]
@@ -21,8 +16,6 @@ pub(super) struct Steps {
     /// The index of the step at which to kill the owner.
     kill_at: Option<usize>,
     action: Option<Action>,
-    /// The latest version of each record at each node.
-    versions: BTreeMap<(usize, CallId), Version>,
 }
 
 impl Steps {
@@ -31,29 +24,11 @@ impl Steps {
             taken: Vec::new(),
             kill_at,
             action: None,
-            versions: BTreeMap::new(),
         }
     }
 
     pub(super) fn begin(&mut self, action: Action) {
         self.action = Some(action);
-    }
-
-    /// Describes how a node's records have changed since this was last called for it.
-    pub(super) fn record_change(&mut self, nodes: &Nodes, node: usize) -> Option<&'static str> {
-        let mut change = None;
-        for (key, status) in nodes.shard(node).record_statuses() {
-            let previous = self.versions.insert((node, key), status.version);
-            if previous != Some(status.version) {
-                change = Some(match (status.owned, key.is_name()) {
-                    (true, false) => "changed the call without having replicated it",
-                    (false, false) => "stored a replica of the call",
-                    (true, true) => "changed a shared record without having replicated it",
-                    (false, true) => "stored a replica of a shared record",
-                });
-            }
-        }
-        change
     }
 
     /// Counts a step that follows `event`, or else precedes the current action. Returns whether the

@@ -90,7 +90,8 @@ impl StartedTask {
         self.finish("complete_json", &Ok(json.into()));
     }
 
-    /// Fails the task with `TaskError::Failed`.
+    /// Fails the task with `TaskError::Failed`. If its call has ended, callring retries it, and
+    /// [`Cluster::expect_task`](super::Cluster::expect_task) returns it again.
     #[track_caller]
     pub fn fail(&self, reason: &str) {
         self.finish("fail", &Err(TaskError::Failed(reason.to_owned())));
