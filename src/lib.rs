@@ -77,6 +77,8 @@ pub mod tools;
 pub mod trace;
 
 // Applications.
+#[doc(no_inline)]
+pub use bytes::Bytes;
 #[doc(inline)]
 pub use callring_proto::app::{
     App, AppSelection, Apps, BadLogin, BadUsers, Binding, BoxError, Call, CdrSink, Choose, Dial,
