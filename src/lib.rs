@@ -67,8 +67,7 @@ pub mod config;
 #[doc(hidden)]
 pub mod preflight;
 #[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod service;
+mod service;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod tools;

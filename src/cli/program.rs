@@ -84,6 +84,21 @@ impl Program {
     /// Like [`Program::run`], but `build` also returns the task functions. A node keeps those that
     /// it has started with, so a reload does not call `build`, and reports that a change of the
     /// table needs a restart.
+    ///
+    /// ```no_run
+    /// use callring::{Program, TaskRun, Tasks, apps::Answer};
+    ///
+    /// #[derive(serde::Deserialize)]
+    /// struct Settings {
+    ///     greeting_file: String,
+    /// }
+    ///
+    /// Program::new("greeter", "1.0.0").run_with(|settings: Settings| {
+    ///     let greeting = std::fs::read(&settings.greeting_file)?;
+    ///     let greet = move |_: TaskRun| std::future::ready(std::io::Result::Ok(greeting.clone()));
+    ///     Ok((Answer::default(), Tasks::builtin().with("greet", greet)))
+    /// });
+    /// ```
     pub fn run_with<S: DeserializeOwned, A: Into<Apps>>(
         self,
         build: impl Fn(S) -> Result<(A, Tasks), BoxError> + Send + Sync + 'static,

@@ -165,8 +165,8 @@ impl Node {
     /// the resulting state is replicated as the policy requires.
     ///
     /// # Errors
-    /// [`SignalError`] if the signal was not accepted. [`SignalError::Unresponsive`] is returned if the
-    /// shard does not respond in time.
+    /// [`SignalError`] if the signal was not accepted. [`SignalError::Unresponsive`] is returned if
+    /// the shard does not respond in time.
     pub async fn signal(&self, key: CallId, body: impl Into<Bytes>) -> Result<(), SignalError> {
         let body = body.into();
         let responses = self
@@ -393,15 +393,15 @@ impl Node {
     }
 
     /// Idempotently creates the call that application `app` has for `id`, without a SIP dialog yet
-    /// (see [`App::check_originate`](callring_proto::app::App::check_originate)). Returns its key, and true
-    /// if it is new.
+    /// (see [`App::check_originate`](callring_proto::app::App::check_originate)). Returns its key,
+    /// and true if it is new.
     ///
     /// Repeating the request at any member, concurrently or up to an hour after the call has ended,
     /// returns the same call. On success, its state is replicated as the policy requires.
     ///
     /// # Errors
-    /// [`OriginateError::Rejected`] if the application rejects `order`. After any other error the call
-    /// may or may not exist, so retry with the same `id`.
+    /// [`OriginateError::Rejected`] if the application rejects `order`. After any other error the
+    /// call may or may not exist, so retry with the same `id`.
     pub async fn originate_once(
         &self,
         app: &str,
