@@ -9,7 +9,7 @@
 //! callring = { version = "0.2", default-features = false, features = ["testing"] }
 //! ```
 //!
-//! This test runs about 25 times, and each time the call's owner dies at another step. It would
+//! This test runs many times, and each time the call's owner dies at another step. It would
 //! fail, and name the step, if the application kept its count outside its `State`.
 //!
 //! ```
@@ -43,20 +43,24 @@
 //! });
 //! ```
 //!
-//! | Goal | API |
-//! |---|---|
-//! | Start a cluster | [`Cluster::start`], or [`kill_owner_at_every_step`]; [`Setup`] has the replication policy |
-//! | Place a call | [`Cluster::call`] with a URI or an [`Invite`], then [`Endpoint::expect_response`] |
-//! | Receive a call that the application dials | [`Cluster::expect_call`], then [`Endpoint::ring`], [`Endpoint::answer`] or [`Endpoint::reject`] |
-//! | Send a request | [`Endpoint::dtmf`], [`Endpoint::reinvite`], [`Endpoint::send`] |
-//! | Receive a request | [`Endpoint::expect_request`], [`Endpoint::expect_hang_up`] |
-//! | End a call | [`Endpoint::hang_up`], [`Endpoint::cancel`] |
-//! | Act as a service | [`Cluster::expect_task`], then [`StartedTask::complete`] or [`StartedTask::fail`] |
-//! | Act as the embedding program | [`Cluster::originate`], [`Cluster::signal`] |
-//! | Let time pass | [`Cluster::advance`] |
-//! | Kill a node | [`Cluster::kill_owner`], [`Cluster::kill`] |
-//! | Test an upgrade | [`Cluster::deploy`], then [`Cluster::stop`] or [`Cluster::kill`] for each node |
-//! | Inspect | [`Cluster::state`], [`Cluster::shared`], [`Cluster::tasks`], [`Cluster::expect_cdr`], [`Endpoint::received`] |
+//! # Where to start
+//!
+//! - **Start a cluster** with [`Cluster::start`] or [`kill_owner_at_every_step`]. [`Setup`] has the
+//!   replication policy.
+//! - **Place a call** with [`Cluster::call`], from a URI or an [`Invite`]. Then use
+//!   [`Endpoint::expect_response`], [`Endpoint::cancel`] and [`Endpoint::hang_up`].
+//! - **Receive a call** that the application dials with [`Cluster::expect_call`]. Then use
+//!   [`Endpoint::ring`], [`Endpoint::answer`] or [`Endpoint::reject`].
+//! - **Send requests** with [`Endpoint::dtmf`], [`Endpoint::reinvite`] and [`Endpoint::send`].
+//! - **Receive requests** with [`Endpoint::expect_request`] and [`Endpoint::expect_hang_up`].
+//! - **Act as a service** with [`Cluster::expect_task`], and then [`StartedTask::complete`] or
+//!   [`StartedTask::fail`].
+//! - **Act as the embedding program** with [`Cluster::originate`] and [`Cluster::signal`].
+//! - **Kill a node** with [`Cluster::kill_owner`] or [`Cluster::kill`].
+//! - **Test an upgrade** with [`Cluster::deploy`], and then [`Cluster::stop`] or [`Cluster::kill`]
+//!   for each node.
+//! - **Inspect the result** with [`Cluster::state`], [`Cluster::shared`], [`Cluster::tasks`],
+//!   [`Cluster::expect_cdr`] and [`Endpoint::received`].
 //!
 //! # Time
 //!

@@ -58,6 +58,25 @@ fn call_is_cut_on_time_and_charged_once() {
 }
 
 #[test]
+fn failed_task_of_an_ended_call_is_expected_again() {
+    kill_owner_at_every_step(prepaid, |cluster| {
+        let caller = cluster.call(URI);
+        cluster.expect_task("/balance").complete("60");
+        caller.hang_up();
+
+        let first = cluster.expect_task("/charge");
+        first.fail("the service is down");
+        let retry = cluster.expect_task("/charge");
+        assert_eq!(retry.idempotency_key(), first.idempotency_key());
+        retry.complete("");
+
+        let runs = retry.runs();
+        cluster.advance(Duration::from_mins(1));
+        assert_eq!(retry.runs(), runs);
+    });
+}
+
+#[test]
 fn task_that_runs_again_is_the_same_task() {
     let cluster = Cluster::start(prepaid);
     let caller = cluster.call(URI);
