@@ -134,6 +134,11 @@ impl Cluster {
         self.plan.sip = sip;
     }
 
+    /// Sets the program of nodes that are started later.
+    pub fn deploy(&mut self, binary: PathBuf) {
+        self.plan.binary = binary;
+    }
+
     /// Sets the role of nodes that are started later: `member` or `edge`.
     pub fn role(&mut self, role: &'static str) {
         self.plan.role = role;
@@ -377,11 +382,11 @@ impl Cluster {
             pki.display().to_string(),
         );
 
-        if self.plan.own_app {
-            return text;
-        }
         if let Some(app) = &self.plan.app {
             return text + app;
+        }
+        if self.plan.own_app {
+            return text;
         }
 
         // Writing to a String never fails.

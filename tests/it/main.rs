@@ -13,6 +13,7 @@ mod http_tasks;
 mod logs;
 mod operator;
 mod page;
+mod prepaid;
 mod program;
 mod restart;
 mod routes;

@@ -103,6 +103,9 @@ impl<H: Hooks> Handler<'_, H> {
 
     /// Returns whether the event concerns only the hooks, and if so gives it the hooks' ID.
     fn claim_for_hooks(&mut self, event: &mut Event) -> bool {
+        // A lock keeps its ID after the event that reports it as taken.
+        let may_hold_lock =
+            matches!(event, Event::Shared { outcome: Ok(record), .. } if record.written);
         let (table, id) = match event {
             Event::Timer(id) => (&mut self.progress.timers, id),
             Event::Task { id, .. } | Event::Shared { id, .. } => (&mut self.progress.tasks, id),
@@ -113,9 +116,12 @@ impl<H: Hooks> Handler<'_, H> {
             _ => return false,
         };
 
-        let Some(own_id) = table.complete(*id) else {
+        let Some(own_id) = table.lookup(*id) else {
             return false;
         };
+        if !may_hold_lock {
+            table.free(own_id);
+        }
         *id = own_id;
         true
     }
@@ -230,9 +236,9 @@ impl<H: Hooks> Handler<'_, H> {
         let Progress { timers, tasks, .. } = self.progress;
         Some(match command {
             Command::SetTimer(id, after) => Command::SetTimer(timers.assign(id), after),
-            Command::CancelTimer(id) => Command::CancelTimer(timers.cancel(id)?),
+            Command::CancelTimer(id) => Command::CancelTimer(timers.free(id)?),
             Command::RunTask(id, task) => Command::RunTask(tasks.assign(id), task),
-            Command::CancelTask(id) => Command::CancelTask(tasks.cancel(id)?),
+            Command::CancelTask(id) => Command::CancelTask(tasks.free(id)?),
             command => command,
         })
     }

@@ -22,16 +22,16 @@ impl IdTable {
     }
 
     /// Frees the hooks' `id`. Returns the core's ID for it, if it was in use.
-    pub(super) fn cancel(&mut self, id: u16) -> Option<u16> {
+    pub(super) fn free(&mut self, id: u16) -> Option<u16> {
         let index = self.position(Some(id))?;
         self.0[index] = None;
         Some(core_id(index))
     }
 
-    /// Frees the ID that the core has reported. Returns the hooks' ID, if it is one of theirs.
-    pub(super) fn complete(&mut self, core_id: u16) -> Option<u16> {
+    /// Returns the hooks' ID for one that the core has reported, if it is theirs.
+    pub(super) fn lookup(&self, core_id: u16) -> Option<u16> {
         let index = core_id.checked_sub(FIRST_CORE_ID)?;
-        self.0.get_mut(usize::from(index))?.take()
+        *self.0.get(usize::from(index))?
     }
 
     fn position(&self, wanted: Option<u16>) -> Option<usize> {
