@@ -22,7 +22,7 @@ pub(crate) fn expected(name: &str) -> Expected {
 
     let holds = [
         "B ", "S kept", "F kept", "W ", "H fixed", "N kept", "N duty", "NW ", "R kept", "E kept",
-        "G kept", "V kept", "P kept", "U kept", "Y kept",
+        "G kept", "V kept", "P kept", "U kept", "Y kept", "M kept",
     ];
     if holds.iter().any(|letter| name.starts_with(letter)) {
         Expected::Holds
@@ -132,6 +132,13 @@ const VIOLATIONS: &[(&str, Invariants, usize)] = &[
     ("Y -returns", Invariants::UNSERVED, 1000),
     ("Y -waits", Invariants::TWO_OWNERS, 1000),
     ("Y -forgets", Invariants::UNSERVED, 1000),
+    ("M -reader_first", Invariants::UNSERVED, 1000),
+    ("M -decline", Invariants::NEEDLESS_HANG_UP, 1000),
+    ("M -interim", Invariants::UNSERVED, 1000),
+    ("M -add_replica", Invariants::NEEDLESS_HANG_UP, 1000),
+    ("M -wait", Invariants::NEEDLESS_HANG_UP, 1000),
+    ("M -deadline", Invariants::UNSERVED, 1000),
+    ("M -majority", Invariants::NEEDLESS_HANG_UP, 1000),
     ("U -contact", Invariants::RINGS_AGAIN, 1000),
     ("U -arbitrate", Invariants::RINGS_AGAIN, 1000),
     ("U -expire", Invariants::RINGS_AGAIN, 1000),

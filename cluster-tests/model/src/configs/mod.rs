@@ -8,6 +8,7 @@
 //! - F: one INVITE that reaches two members.
 //! - G: links that fail between members that a witness still reaches.
 //! - H: known gaps in the rules, and their remedies.
+//! - M: members with mixed versions of an application.
 //! - N, NW and NX: named records.
 //! - P: a call across a partition and its heal.
 //! - R: recovery from stores.
@@ -58,6 +59,7 @@ pub(crate) fn all() -> Vec<Configuration> {
         submodels::stream_hosts,
         submodels::room_hosts,
         submodels::divergences,
+        submodels::mixed_versions,
     ] {
         add(&mut table);
     }

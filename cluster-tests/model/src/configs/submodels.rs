@@ -4,8 +4,8 @@ use super::table::{ALL, Method, Table, with};
 use crate::invariant::Invariants;
 use crate::rules::Rules;
 use crate::{
-    divergence, duplicate_invite, early_adoption, first_record, room_host, setup, step_aside,
-    stores, stream_host, witnesses,
+    divergence, duplicate_invite, early_adoption, first_record, room_host, setup, state_versions,
+    step_aside, stores, stream_host, witnesses,
 };
 
 pub(super) fn setups(table: &mut Table) {
@@ -298,5 +298,39 @@ pub(super) fn divergences(table: &mut Table) {
     ] {
         let wanted = ALL.and(Invariants::ROLLED_BACK).and(Invariants::FALSE_CDR);
         table.add(name, Method::Divergence(rules), Rules::kept(), wanted);
+    }
+}
+
+pub(super) fn mixed_versions(table: &mut Table) {
+    use state_versions::Build::{Legacy, New, NewWithoutUpgrade, Old, WithoutApp};
+
+    let kept = state_versions::Rules {
+        builds: &[Old, New, NewWithoutUpgrade, WithoutApp],
+        copies: 2,
+        reader_first: true,
+        decline: true,
+        interim: true,
+        add_replica: true,
+        wait: true,
+        deadline: true,
+        majority: true,
+    };
+    let legacy = with!(kept, builds: &[Legacy, New]);
+
+    for (name, rules) in [
+        ("M kept copies=2", kept),
+        ("M kept copies=3", with!(kept, copies: 3)),
+        ("M kept copies=2 with 0.1.2", legacy),
+        ("M kept copies=3 with 0.1.2", with!(legacy, copies: 3)),
+        ("M -reader_first", with!(legacy, reader_first: false)),
+        ("M -decline", with!(kept, decline: false)),
+        ("M -interim", with!(kept, interim: false)),
+        ("M -add_replica", with!(kept, add_replica: false)),
+        ("M -wait", with!(kept, wait: false)),
+        ("M -deadline", with!(kept, deadline: false)),
+        ("M -majority", with!(kept, majority: false)),
+    ] {
+        let wanted = Invariants::UNSERVED.and(Invariants::NEEDLESS_HANG_UP);
+        table.add(name, Method::StateVersions(rules), Rules::kept(), wanted);
     }
 }

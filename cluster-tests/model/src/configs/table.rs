@@ -3,8 +3,8 @@
 use crate::invariant::Invariants;
 use crate::rules::Rules;
 use crate::{
-    divergence, duplicate_invite, early_adoption, first_record, room_host, setup, step_aside,
-    stores, stream_host, witnesses,
+    divergence, duplicate_invite, early_adoption, first_record, room_host, setup, state_versions,
+    step_aside, stores, stream_host, witnesses,
 };
 
 /// Copies a set of rules and changes some of its fields.
@@ -42,6 +42,8 @@ pub(crate) enum Method {
     RoomHost(room_host::Rules),
     /// The model of a call across a partition.
     Divergence(divergence::Rules),
+    /// The model of members that cannot read a call's state.
+    StateVersions(state_versions::Rules),
 }
 
 /// A named set of rules, with the invariants to check under it.
