@@ -47,7 +47,7 @@ use callring_sip::htdigest::Users;
 pub use control::{
     CallDetail, CallFilter, CallState, CallSummary, CdrSinkSummary, ControlRequest,
     ControlResponse, Coverage, FlowSummary, Histogram, OutcomeSummary, PeerSummary, SEARCH_TIMEOUT,
-    Summary,
+    Summary, UnreadableCalls,
 };
 pub use duties::{DutyKind, DutyState, DutySummary};
 pub use registrations::{

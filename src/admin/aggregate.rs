@@ -11,7 +11,9 @@ use std::collections::HashMap;
 
 use callring_proto::base::ids::MemberId;
 use callring_proto::base::sort::DynSort as _;
-use callring_proto::io::{FlowSummary, Histogram, OutcomeSummary, PeerSummary, Summary};
+use callring_proto::io::{
+    FlowSummary, Histogram, OutcomeSummary, PeerSummary, Summary, UnreadableCalls,
+};
 
 /// The sum of `parts`.
 pub(crate) fn total<'a>(parts: impl IntoIterator<Item = &'a Summary>) -> Summary {
@@ -69,6 +71,8 @@ fn add(sum: &mut Summary, part: &Summary) {
         under_replicated,
         in_setup,
         uncovered,
+        without_reader,
+        unreadable,
         ownerless,
         yielded_ms,
         in_minority,
@@ -121,7 +125,7 @@ fn add(sum: &mut Summary, part: &Summary) {
     } = part;
 
     add_numbers! { sum;
-        calls_owned calls_replica under_replicated in_setup uncovered in_minority
+        calls_owned calls_replica under_replicated in_setup uncovered without_reader in_minority
         invite_reservations held
         transactions connections_left registrations registrations_uncovered names_merged_total
         degraded_total takeovers_total claimed_total adopted_total handovers_offered_total
@@ -134,6 +138,9 @@ fn add(sum: &mut Summary, part: &Summary) {
     // smallest value is that of the most recent move.
     sum.yielded_ms = sum.yielded_ms.into_iter().chain(*yielded_ms).min();
     sum.has_successors |= has_successors;
+    if let Some(unreadable) = unreadable {
+        add_unreadable(&mut sum.unreadable, unreadable);
+    }
 
     add_with! { add_labelled, sum; sip_in sip_out sip_rejected auth registers duty_runs }
     add_flows(&mut sum.flows, flows);
@@ -145,6 +152,16 @@ fn add(sum: &mut Summary, part: &Summary) {
     add_peers(&mut sum.peers, peers);
     sum.duties.extend_from_slice(duties);
     add_round_trips(&mut sum.rtt_us, rtt_us);
+}
+
+/// Adds the counts, and keeps the details of the most recent call.
+fn add_unreadable(sum: &mut Option<UnreadableCalls>, part: &UnreadableCalls) {
+    let count = part.count + sum.as_ref().map_or(0, |sum| sum.count);
+    let latest = sum.take().filter(|sum| sum.ago_s <= part.ago_s);
+    *sum = Some(UnreadableCalls {
+        count,
+        ..latest.unwrap_or_else(|| part.clone())
+    });
 }
 
 /// Adds the items of `part` to `sum`, which stays sorted and has no duplicates.

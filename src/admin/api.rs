@@ -170,6 +170,10 @@ pub struct Member {
     pub sip: Vec<String>,
     /// The callring version, or the `--version` of a [`crate::Program`].
     pub version: String,
+    /// The state version of each of its applications, by name; null if its callring version does
+    /// not report them.
+    #[serde(default)]
+    pub apps: Option<BTreeMap<String, u16>>,
     /// Hash of the settings that all members should share.
     pub config_hash: String,
     /// The round-trip time from the responding member, in microseconds; null for that member itself

@@ -4,6 +4,7 @@
 //! adds a [`Finding`] for every problem, with a verdict and advice for the operator. The worst
 //! verdict is that of the cluster. The checks do no I/O.
 
+mod app_versions;
 mod nodes;
 mod report;
 mod services;
@@ -105,6 +106,7 @@ pub(super) fn diagnose(observed: &Observations<'_>) -> Vec<Finding> {
     check_media_engines(observed, &mut report);
     check_cdr_sinks(observed, &mut report);
     check_applications(observed, &mut report);
+    app_versions::check_app_versions(observed, &mut report);
     services::check_services(observed, &mut report);
 
     if observed.clustered {
@@ -673,6 +675,7 @@ mod tests {
             cluster_addr: None,
             sip: Vec::new(),
             version: "1".into(),
+            apps: None,
             config_hash: "a".into(),
             rtt_us: None,
             calls_owned: None,

@@ -2,8 +2,9 @@
 //! that another member could hold.
 //!
 //! A record is *uncovered* if no other live member has its latest state. An uncovered answered call
-//! always makes stopping unsafe. Uncovered registrations and shared records do so only if they can
-//! still get a replica. Other losses, such as calls in setup, are only listed as notes.
+//! always makes stopping unsafe, and so does one that no other member can read. Uncovered
+//! registrations and shared records do so only if they can still get a replica. Other losses, such
+//! as calls in setup, are only listed as notes.
 
 use super::diagnosis::pluralize;
 
@@ -24,6 +25,8 @@ pub(crate) struct StateAtRisk {
     pub(crate) in_setup: u64,
     /// Answered calls whose latest state no other live member has.
     pub(crate) uncovered: u64,
+    /// Answered calls whose state no other live member can read.
+    pub(crate) without_reader: u64,
     /// Users whose latest bindings no other live member has.
     pub(crate) users_uncovered: u64,
     /// Shared records whose latest state no other live member has.
@@ -69,6 +72,13 @@ impl StateAtRisk {
         }
         if self.uncovered > 0 {
             return Some(self.risk_to_calls());
+        }
+        if self.without_reader > 0 {
+            let calls = pluralize(self.without_reader, "call", "calls");
+            return Some(format!(
+                "{calls} would be hung up: no other live member has the application in that state \
+                 version; see `callring members`"
+            ));
         }
 
         if self.can_replicate && self.users_uncovered > 0 {
@@ -221,6 +231,8 @@ mod tests {
         check(|it| it.uncovered = 3, false, text);
         let text = "this is the only live member: 3 calls";
         check(|it| (it.uncovered, it.others) = (3, 0), false, text);
+        let text = "2 calls would be hung up";
+        check(|it| it.without_reader = 2, false, text);
         let text = "this node is cut off";
         check(|it| (it.uncovered, it.is_cut_off) = (3, true), false, text);
         let alone = |it: &mut StateAtRisk| (it.uncovered, it.others, it.clustered) = (3, 0, false);

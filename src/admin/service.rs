@@ -620,6 +620,7 @@ impl AdminHandler {
             owned: own.summary.calls_owned,
             in_setup: own.summary.in_setup,
             uncovered: own.summary.uncovered,
+            without_reader: own.summary.without_reader,
             users_uncovered: own.summary.registrations_uncovered,
             shared_uncovered: own.summary.shared_uncovered,
             can_replicate: has_successor,
@@ -758,6 +759,11 @@ impl AdminHandler {
                     cluster_addr: clustered.then(|| member.cluster_addr.to_string()),
                     sip: member.meta.sip.iter().map(ToString::to_string).collect(),
                     version: member.meta.version.to_string(),
+                    apps: member.meta.apps.as_ref().map(|apps| {
+                        let apps = apps.iter();
+                        apps.map(|app| (app.name.to_string(), app.version))
+                            .collect()
+                    }),
                     config_hash: format!("{:016x}", member.meta.config_hash),
                     rtt_us: link.map(|link| link.rtt_us),
                     calls_owned: summary.map(|summary| summary.calls_owned),

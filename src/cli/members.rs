@@ -142,6 +142,33 @@ fn render(members: &[Member]) -> String {
         let labels = escape_controls(&member.labels.join(" "));
         text += &format!("labels of {}: {labels}\n", member.name);
     }
+    text + &apps_lines(members)
+}
+
+/// Returns a line for each set of applications and state versions, with the members that run it.
+/// Members that do not report theirs are left out.
+fn apps_lines(members: &[Member]) -> String {
+    let mut names_by_apps = BTreeMap::<_, Vec<&str>>::new();
+    for member in members.iter().filter(|member| has_live_metadata(member)) {
+        if let Some(apps) = &member.apps {
+            names_by_apps.entry(apps).or_default().push(&member.name);
+        }
+    }
+
+    let live = members.iter().filter(|member| has_live_metadata(member));
+    let live_count = live.count();
+    let mut text = String::new();
+    for (apps, names) in names_by_apps {
+        let apps = Vec::from_iter(
+            apps.iter()
+                .map(|(name, version)| format!("{name}/{version}")),
+        );
+        let line = match names.len() == live_count {
+            true => format!("applications: {}", apps.join(" ")),
+            false => format!("applications of {}: {}", names.join(", "), apps.join(" ")),
+        };
+        text += &format!("{}\n", escape_controls(&line));
+    }
     text
 }
 
@@ -202,6 +229,32 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+
+    #[test]
+    fn members_are_grouped_by_their_state_versions() {
+        let member = |name: &str, apps: Value| {
+            let json = json!({
+                "name": name, "state": "alive", "draining": false, "role": "member", "zone": "",
+                "weight": 100, "incarnation": 1, "sip": [], "version": "1", "config_hash": "a",
+                "apps": apps,
+            });
+            serde_json::from_value(json).unwrap()
+        };
+        let members = [
+            member("a", json!({"answer": 2, "prepaid": 2})),
+            member("b", json!({"answer": 2, "prepaid": 1})),
+            member("c", json!({"answer": 2, "prepaid": 2})),
+            member("d", Value::Null),
+        ];
+        assert_eq!(
+            apps_lines(&members),
+            "applications of b: answer/2 prepaid/1\napplications of a, c: answer/2 prepaid/2\n"
+        );
+        assert_eq!(
+            apps_lines(&members[..1]),
+            "applications: answer/2 prepaid/2\n"
+        );
+    }
 
     #[test]
     fn differing_setting_is_listed_with_its_members() {

@@ -7,6 +7,7 @@
 //!   `--topology`, `--addressing` and `--fault` fix one of them, and imply `--combined`.
 //! - `--one-fault`: a combined run in which one of three nodes fails, without the exemptions for
 //!   partitions.
+//! - `--mixed-versions`: a combined run whose nodes have two versions of the application.
 //! - `--joined`: every call has two legs.
 //! - `--talks`: pairs of user agents renegotiate their media.
 //! - `--registered`: user agents register.
@@ -58,8 +59,8 @@ pub struct Args {
 const USAGE: &str = "usage: sim [--seeds N] [--from S] [--seed S] [-v] [--virtual-ip] [--joined | \
                      --talks | --registered | --remote | --sites | --trunk | --stores | --break \
                      RULE | --mutations | --replay FILE]\n       sim --combined [--workload W] \
-                     [--topology T] [--addressing A] [--fault F] [--one-fault] [--break RULE | \
-                     --mutations]";
+                     [--topology T] [--addressing A] [--fault F] [--one-fault | --mixed-versions] \
+                     [--break RULE | --mutations]";
 /// The maximum number of violations printed per seed.
 const PRINTED_MAX: usize = 3;
 
@@ -107,6 +108,7 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Args, String> {
             "--replay" => args.replay = Some(words.next().ok_or("--replay requires a file")?),
             "--combined" => is_combined = true,
             "--one-fault" => fixed.is_one_fault = true,
+            "--mixed-versions" => fixed.has_mixed_versions = true,
             "--workload" => fixed.workload = dimension(&flag, words.next())?,
             "--topology" => fixed.topology = dimension(&flag, words.next())?,
             "--addressing" => fixed.addressing = dimension(&flag, words.next())?,

@@ -5,6 +5,8 @@
 //! encoded into the call's record.
 
 use std::any::Any;
+use std::cmp::Ordering;
+use std::panic::catch_unwind;
 
 use bytes::Bytes;
 use callring_base::{error::BoxError, ids::CallId, peer::PeerRules, task::TaskId};
@@ -17,22 +19,31 @@ use crate::{application::App, event::Event};
 #[derive(Debug, thiserror::Error)]
 pub enum AppStateError {
     /// The bytes do not match the layout of their version.
-    #[error("cannot decode the application's state: {0}")]
+    #[error("the state does not match its version; was STATE_VERSION not increased? ({0})")]
     Body(#[from] postcard::Error),
-    /// The state's version is newer than this build's, or cannot be upgraded.
-    #[error("the application's state has version {found}, but this build has version {known}")]
-    Version {
+    /// The state's version is newer than this build's.
+    #[error("the state has version {found}, but this build has version {known}")]
+    Newer {
         /// The version in the record.
         found: u16,
         /// The version that this build writes.
         known: u16,
     },
+    /// [`App::upgrade`] has returned `None` for this version.
+    #[error("App::upgrade does not convert version {0} of the state")]
+    NotUpgraded(u16),
+    /// [`App::upgrade`] or the state's `Deserialize` has panicked.
+    #[error("the application panicked while it decoded version {0} of the state")]
+    Panicked(u16),
+    /// The node does not have the application.
+    #[error("the application does not exist on this node")]
+    Missing,
 }
 
 /// An object-safe form of [`App`] with the state type erased. Every `App` implements it.
 pub trait AnyApp: Send + Sync {
     /// See [`App::name`].
-    fn name(&self) -> &'static str;
+    fn name(&self) -> &str;
     /// See [`App::event_packages`].
     fn event_packages(&self) -> &'static [&'static str];
     /// See [`App::FORWARDS_INVITES`].
@@ -77,7 +88,7 @@ pub trait AnyApp: Send + Sync {
     /// Decodes the state from a record, upgrading it if its version is older.
     ///
     /// # Errors
-    /// If the version is not supported or the bytes do not decode.
+    /// If the version is not supported, the bytes do not decode or the application panics.
     fn decode(&self, version: u16, bytes: &[u8]) -> Result<Box<dyn Any + Send>, AppStateError>;
     /// Encodes the state for a record.
     fn encode(&self, state: &(dyn Any + Send)) -> Vec<u8>;
@@ -94,7 +105,7 @@ pub trait AnyApp: Send + Sync {
 }
 
 impl<A: App> AnyApp for A {
-    fn name(&self) -> &'static str {
+    fn name(&self) -> &str {
         App::name(self)
     }
 
@@ -157,19 +168,18 @@ impl<A: App> AnyApp for A {
     }
 
     fn decode(&self, version: u16, bytes: &[u8]) -> Result<Box<dyn Any + Send>, AppStateError> {
-        if version == A::STATE_VERSION {
-            return Ok(Box::new(postcard::from_bytes::<A::State>(bytes)?));
-        }
-
-        let upgraded = if version < A::STATE_VERSION {
-            A::upgrade(version, bytes)
-        } else {
-            None
+        let decode = || match version.cmp(&A::STATE_VERSION) {
+            // Trailing bytes are no error: they are the extension fields of a later build, or of
+            // another variant of a built-in application.
+            Ordering::Equal => Ok(postcard::from_bytes::<A::State>(bytes)?),
+            Ordering::Less => A::upgrade(version, bytes).ok_or(AppStateError::NotUpgraded(version)),
+            Ordering::Greater => Err(AppStateError::Newer {
+                found: version,
+                known: A::STATE_VERSION,
+            }),
         };
-        let state = upgraded.ok_or(AppStateError::Version {
-            found: version,
-            known: A::STATE_VERSION,
-        })?;
+
+        let state = catch_unwind(decode).map_err(|_| AppStateError::Panicked(version))??;
         Ok(Box::new(state))
     }
 
@@ -220,6 +230,7 @@ mod tests {
         }
 
         fn upgrade(version: u16, state: &[u8]) -> Option<Self::State> {
+            assert_ne!(version, 0, "a bug in the upgrade");
             let count: u32 = (version == 2).then(|| postcard::from_bytes(state))?.ok()?;
             Some((count, "from 2".to_owned()))
         }
@@ -238,12 +249,9 @@ mod tests {
         let before = postcard::to_stdvec(&7_u32).expect("a number");
         assert_eq!(read(3, &own), r#"(7, "own")"#);
         assert_eq!(read(2, &before), r#"(7, "from 2")"#);
-        for (version, bytes) in [(1, &before), (4, &own)] {
-            let text = format!(
-                "the application's state has version {version}, but this build has version 3"
-            );
-            assert_eq!(read(version, bytes), text);
-        }
-        assert!(read(3, &[0xff]).starts_with("cannot decode the application's state"));
+        assert!(read(1, &before).contains("does not convert version 1"));
+        assert!(read(4, &own).contains("has version 4, but this build has version 3"));
+        assert!(read(3, &[0xff]).contains("does not match its version"));
+        assert!(read(0, &before).contains("panicked"));
     }
 }

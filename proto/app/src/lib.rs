@@ -18,6 +18,7 @@ mod registry;
 pub mod shared_record;
 mod signal;
 mod source;
+mod unreadable;
 
 pub use application::App;
 pub use call::{Call, CallContext, Command, InDialogRequest, RedialStage, TimerId};
@@ -44,3 +45,5 @@ pub use registry::{AppSelection, Apps, Choose, OutOfDialogRoute, PlacementHint, 
 pub use shared_record::{SharedName, SharedRecord, SharedVersion};
 pub use signal::{FlowLost, Phones, Signal};
 pub use source::Source;
+#[doc(hidden)]
+pub use unreadable::UnreadableApp;

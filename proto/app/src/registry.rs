@@ -7,6 +7,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use callring_base::app_version::AppVersion;
 use callring_base::cdr::CdrSink;
 use callring_base::minority::MinorityPolicy;
 use callring_base::peer::PeerRules;
@@ -506,8 +507,19 @@ impl Apps {
     }
 
     /// Returns the applications' names, as stored in records.
-    pub fn names(&self) -> impl Iterator<Item = &'static str> + '_ {
+    pub fn names(&self) -> impl Iterator<Item = &str> {
         self.all().map(|app| app.name())
+    }
+
+    /// Returns each application with the version of its state, sorted by name. A member advertises
+    /// this list to the others.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn versions(&self) -> Vec<AppVersion> {
+        let names: BTreeSet<&str> = self.names().collect();
+        let apps = names.into_iter().filter_map(|name| self.named(name));
+        apps.map(|app| AppVersion::new(app.name(), app.state_version()))
+            .collect()
     }
 
     #[doc(hidden)]

@@ -1,6 +1,7 @@
 //! Basic types shared by all protocol crates: time, identifiers, limits, flows, deterministic hash
 //! tables and random numbers, DNS data, quotas, durable tasks, reason codes and CDRs.
 
+pub mod app_version;
 pub mod cdr;
 pub mod dns;
 pub mod error;

@@ -71,6 +71,8 @@ reasons! {
     MediaFailed = "media_failed", "no media engine was available, or it rejected the SDP";
     ApplicationFailed = "application_failed",
         "the application failed, did not respond or was overloaded";
+    UnreadableState = "unreadable_state",
+        "the call lost its node, and no other member could read its application's state";
     WrongPassword = "wrong_password", "the password is wrong";
     UnknownLogin = "unknown_login", "the credentials name a user that does not exist";
     DirectoryFailed = "directory_failed",

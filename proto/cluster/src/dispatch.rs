@@ -419,13 +419,16 @@ impl<HeldOutput> Cluster<HeldOutput> {
             Frame::Claim(claim) => self.replicas().on_claim(from, &claim, now),
             Frame::Promise(promise) => self.on_promise(from, promise, now),
             Frame::ClaimRejection(rejection) => {
-                // A rejection that matches no claim responds to a takeover request.
-                if !self.claimant().on_rejection(from, &rejection, now) {
+                // A rejection that matches no claim declines a call, or responds to a takeover
+                // request.
+                if !self.claimant().on_rejection(from, &rejection, now)
+                    && !self.maintenance().on_declined(from, &rejection)
+                {
                     self.lookups().on_takeover_rejected(from, &rejection, now);
                 }
             }
             Frame::HandoverRequest(request) => {
-                self.maintenance().on_handover_request(from, &request);
+                self.maintenance().on_handover_request(from, request);
             }
             Frame::Relay(relay) if relay.key == Forwarded::KEY => {
                 self.on_forwarded(shard, session, &relay, now);
@@ -846,6 +849,7 @@ impl<HeldOutput> Cluster<HeldOutput> {
         match self.records.role_mut(key) {
             Some(Role::Owned(owned)) => {
                 owned.advance(&mut self.cx, now);
+                owned.seek_reader(&mut self.cx, now);
                 // A member whose claim this owner has rejected accepts no more records of the
                 // current ballot. This member therefore claims its own call again, above the
                 // rejected ballot.

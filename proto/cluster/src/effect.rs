@@ -9,7 +9,8 @@ use callring_base::ids::{Ballot, CallId, MemberId};
 use callring_base::time::{Duration, Instant};
 
 use crate::wire::{
-    Address, Egress, Frame, Record, RelayPayload, ReservationResult, SignalAnswer, Submit,
+    Address, Egress, Frame, HandoverRequest, Record, RelayPayload, ReservationResult, SignalAnswer,
+    Submit,
 };
 
 /// An action for the shard to perform. `HeldOutput` is the type of the outputs held at the gate,
@@ -61,6 +62,25 @@ pub enum Effect<HeldOutput> {
         /// The previous owner, if it was silent. [`MemberId::DARK`] means that the call was
         /// restored from a store, and that its endpoints went unserved for a while (rule 31).
         taken_from: Option<MemberId>,
+    },
+    /// The owner of a call asks this member to take it over. Call
+    /// [`Routing::accept_handover`](crate::Routing::accept_handover) if this member can read its
+    /// replica, and [`Routing::decline`](crate::Routing::decline) if not (rule 40b).
+    HandoverOffered(HandoverRequest),
+    /// This member has stored its first replica of a call from an owner that runs another build.
+    /// Call [`Routing::decline`](crate::Routing::decline) if it fails to decode a state that it
+    /// advertises (rule 40a).
+    ForeignReplica {
+        /// The call.
+        key: CallId,
+    },
+    /// No member has taken a call since [`OwnedMut::seek_reader`](crate::OwnedMut::seek_reader).
+    /// It runs here again, and must be ended (rule 40d).
+    NoReader {
+        /// The record, with its current age.
+        record: Box<Record>,
+        /// The highest local CSeq number that earlier owners may have used.
+        cseq_floor: u32,
     },
     /// This member no longer owns the record: it has lost it to another member, or has removed it
     /// because the call has ended or the record has expired. Discard all its state at once (rule

@@ -28,6 +28,7 @@
 //! | silent, echo, isolated | `context/failure_detector.rs` |
 //! | gone, contact, and the predicates about members | `context/mod.rs` |
 //! | session | `context/links.rs` |
+//! | reader, interim owner | `owner/readers.rs` |
 //! | witness | `context/witnesses.rs` |
 //! | segment | `maintenance/anti_entropy.rs` |
 //!
@@ -43,7 +44,7 @@
 //! | `recovery` | restoring records from persistent storage | 31 |
 //! | `stored` | the layouts of store entries and of extension fields | 31 |
 //! | `records` | the record table, and this member's role for each call | 4, 8, 13 |
-//! | `owner` | an owned call and its held outputs (output commit) | 5 to 8, 14, 17, 20, 23 |
+//! | `owner` | an owned call and its held outputs (output commit) | 5 to 8, 14, 17, 20, 23, 40 |
 //! | `lineage` | what a record descends from | 20, 22 |
 //! | `context` | view, links, failure detection, the majority, timers | 1, 18, 26, 36 |
 //! | `membership`, `view`, `ring` | SWIM and the hash ring | 1, 3, 37 |

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use callring_base::app_version::AppVersion;
 use callring_base::cdr::CdrSink;
 use callring_base::ids::{MemberId, NodeId};
 use callring_base::sort::DynSort as _;
@@ -159,6 +160,10 @@ pub struct Metadata {
     /// Its CDR sinks, or `None` if its release does not advertise them.
     #[serde(skip)]
     pub cdr_sinks: Option<Vec<CdrSink>>,
+    /// Its applications with their state versions, or `None` if its release does not advertise
+    /// them.
+    #[serde(skip)]
+    pub apps: Option<Vec<AppVersion>>,
 }
 
 impl Default for Metadata {
@@ -181,6 +186,7 @@ impl Default for Metadata {
             recovery: RecoveryState::NoStore,
             shared_ips: Vec::new(),
             cdr_sinks: None,
+            apps: None,
         }
     }
 }
@@ -194,6 +200,23 @@ impl Metadata {
             ..Self::default()
         }
     }
+
+    /// Returns whether both members have the same software version, applications and state
+    /// versions.
+    pub(crate) fn is_same_build(&self, other: &Self) -> bool {
+        self.apps == other.apps && self.version == other.version
+    }
+}
+
+/// Whether a member can read the state of a call (PROTOCOL.md rule 40), from worst to best.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum AppSupport {
+    /// It lacks the call's application, or has an older version of it.
+    Unsupported,
+    /// It does not advertise its applications.
+    Unknown,
+    /// It has the application, in the version of the state or a later one.
+    Supported,
 }
 
 /// One member of a view.
@@ -225,6 +248,15 @@ impl MemberInfo {
         self.state.is_live() && self.known && self.meta.role == Role::Member && !self.meta.draining
     }
 
+    /// Returns whether this member advertises that it can read a state that `app` has written.
+    pub(crate) fn support(&self, app: &AppVersion) -> AppSupport {
+        match &self.meta.apps {
+            None => AppSupport::Unknown,
+            Some(apps) if apps.iter().any(|own| own.supports(app)) => AppSupport::Supported,
+            Some(_) => AppSupport::Unsupported,
+        }
+    }
+
     /// Returns whether new replicas may be placed on this member.
     fn takes_replicas(&self) -> bool {
         self.may_hold() && self.known && !self.meta.draining
@@ -249,6 +281,8 @@ pub struct View {
     ring: Ring,
     /// The members on the ring span more than one site.
     has_sites: bool,
+    /// The live members that may own calls run different builds.
+    has_mixed_builds: bool,
     /// The names of nodes that have been dropped from `members`.
     names: Arc<BTreeMap<NodeId, Arc<str>>>,
     /// The members that are Down only in this view (PROTOCOL.md rule 37).
@@ -290,10 +324,18 @@ impl View {
         let first_site = sites.next();
         let has_sites = sites.any(|site| Some(site) != first_site);
 
+        let mut owners = members
+            .iter()
+            .filter(|member| member.state.is_live() && member.meta.role == Role::Member);
+        let has_mixed_builds = owners
+            .next()
+            .is_some_and(|first| owners.any(|other| !other.meta.is_same_build(&first.meta)));
+
         Self {
             epoch,
             me,
             has_sites,
+            has_mixed_builds,
             members,
             ring: Ring::new(&weights),
             names: Arc::default(),
@@ -438,6 +480,11 @@ impl View {
     #[must_use]
     pub(crate) const fn has_sites(&self) -> bool {
         self.has_sites
+    }
+
+    /// Returns whether the live members that may own calls run different builds.
+    pub(crate) const fn has_mixed_builds(&self) -> bool {
+        self.has_mixed_builds
     }
 
     /// Returns whether a member is known to be in another site than this node.

@@ -255,6 +255,17 @@ pub struct CallDetail {
     pub record_bytes: usize,
 }
 
+/// The calls that were hung up because no member could read their state.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnreadableCalls {
+    /// How many there were since the start.
+    pub count: u64,
+    /// The seconds since the last one.
+    pub ago_s: u64,
+    /// Why the last one could not be read.
+    pub problem: String,
+}
+
 /// A shard's counters and gauges. A member of another version may omit some.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -269,6 +280,11 @@ pub struct Summary {
     pub in_setup: u64,
     /// Gauge: answered calls of which no other live member has the latest state.
     pub uncovered: u64,
+    /// Gauge: answered calls that have a replica, but that no other live member can read.
+    pub without_reader: u64,
+    /// The calls that were hung up because no member could read them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unreadable: Option<UnreadableCalls>,
     /// Gauge: replicas that are being claimed, or whose owner is gone.
     pub ownerless: u64,
     /// The milliseconds since a record last moved to another owner.

@@ -57,6 +57,7 @@ mod sip_torture_uas;
 mod slow_links;
 mod stall;
 mod state_compat;
+mod state_versions;
 mod step_aside;
 mod subscribe;
 mod target_refresh;

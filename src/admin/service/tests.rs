@@ -66,7 +66,7 @@ async fn responses_have_the_documented_fields() {
     assert_eq!(members.unreachable, ["c"]);
     let members = serde_json::to_value(&members.members).unwrap();
     let expected = "name state draining role zone weight incarnation cluster_addr sip version \
-        config_hash rtt_us calls_owned calls_replica \
+        apps config_hash rtt_us calls_owned calls_replica \
                     sip_in sip_out invites site labels intake";
     assert_eq!(fields(&members[0]), sorted(expected));
     let column = |name: &str| -> Vec<Value> {

@@ -98,7 +98,7 @@ impl<'a> Driver<'a> {
     /// Starts a node with the plan's settings, unless it runs.
     pub(crate) fn start_node(&mut self, node: usize) {
         if self.env.nodes.get(node).is_none() {
-            let apps = self.workload.apps(&self.env.plan);
+            let apps = self.workload.apps_of(self.env, node);
             let mut setup = NodeSetup::of_plan(self.env, node, apps);
             recovery::begin(self.env, node, &mut setup);
             self.start_with(node, setup);

@@ -69,6 +69,11 @@ impl NodeSetup {
 
         let is_joining = plan.stores.is_some() || env.nodes.live().next().is_some();
         let apps = apps.quotas(Quotas::default()).minority(plan.minority);
+        let mut advertised = apps.versions();
+        if let Some(versions) = plan.versions {
+            versions.advertise(&mut advertised);
+        }
+
         Self {
             identity: identity(node, Incarnation { number, boot }),
             clock: Clock::new(env.now, first, NOMINAL_PPM - plan.skew_ppm + skew),
@@ -79,6 +84,7 @@ impl NodeSetup {
                 sip: vec![format!("udp://{address}").into()],
                 shards: plan.shards,
                 shared_ips: plan.addressing.shared_ips(node),
+                apps: Some(advertised),
                 ..Metadata::default()
             },
             listeners: vec![Listener {

@@ -17,6 +17,10 @@ use crate::plan::{Fault, Plan};
 pub(crate) trait Workload {
     /// Returns the applications of a node that starts.
     fn apps(&self, plan: &Plan) -> Apps;
+    /// Like [`Workload::apps`], for a workload whose nodes may differ.
+    fn apps_of(&self, env: &Env, _node: usize) -> Apps {
+        self.apps(&env.plan)
+    }
     /// Returns the settings of the endpoint checker in a combined run.
     fn observer_settings(&self) -> Settings {
         Settings::default()

@@ -6,6 +6,7 @@ pub(crate) mod observation;
 pub(crate) mod phone;
 pub(crate) mod phones;
 pub(crate) mod script;
+mod versions;
 
 use callring_proto::app::MinorityPolicy;
 use callring_proto::base::rng::Rng;
@@ -14,6 +15,7 @@ use callring_proto::cluster::membership::MembershipConfig;
 use callring_proto::cluster::policy::{AckPolicy, ReplicateFrom};
 use rand::RngExt as _;
 
+pub use self::versions::MixedVersions;
 use crate::plan::{FaultBudget, Plan, StorePlan};
 use crate::random::seeded;
 use crate::virtual_ip::Addressing;
@@ -39,6 +41,13 @@ const ONE_FAULT: [FaultKind; 4] = [
     FaultKind::Pause,
     FaultKind::Unplug,
     FaultKind::Partition,
+];
+
+/// The workloads that can run with two versions of their application.
+const VERSIONED: [WorkloadKind; 3] = [
+    WorkloadKind::Answer,
+    WorkloadKind::B2bua,
+    WorkloadKind::Registrar,
 ];
 
 /// One dimension of a [`Combination`].
@@ -213,6 +222,8 @@ pub struct Selection {
     pub fault: Option<FaultKind>,
     /// Whether one of three nodes fails, and no exemption for partitions applies.
     pub is_one_fault: bool,
+    /// Whether the nodes run two versions of the application.
+    pub has_mixed_versions: bool,
 }
 
 impl Selection {
@@ -233,6 +244,19 @@ impl Selection {
         }
     }
 
+    /// Fixes the open dimensions of a run with mixed versions, in which one node fails.
+    fn with_mixed_versions(self, rng: &mut Rng) -> Self {
+        let workload = VERSIONED[rng.random_range(0..VERSIONED.len())];
+        let topology = [Topology::Three, Topology::Five][rng.random_range(0..2)];
+        let fault = [FaultKind::Kill, FaultKind::Unplug][rng.random_range(0..2)];
+        Self {
+            workload: self.workload.or(Some(workload)),
+            topology: self.topology.or(Some(topology)),
+            fault: self.fault.or(Some(fault)),
+            ..self
+        }
+    }
+
     /// Checks that the fixed dimensions can be combined.
     ///
     /// # Errors
@@ -243,6 +267,13 @@ impl Selection {
         if self.is_one_fault && (self.topology.is_some() || !self.addressing.is_none_or(is_shared))
         {
             return Err("--one-fault has three nodes, with a virtual IP or anycast");
+        }
+
+        let is_versioned = self.workload.is_none_or(|kind| VERSIONED.contains(&kind));
+        let has_one_site = matches!(self.topology, None | Some(Topology::Three | Topology::Five))
+            && self.addressing != Some(Addressing::Edge);
+        if self.has_mixed_versions && (self.is_one_fault || !is_versioned || !has_one_site) {
+            return Err("--mixed-versions has 3 or 5 members, with answer, b2bua or registrar");
         }
 
         match self.topology.is_none_or(|topology| self.fits(topology)) {
@@ -306,6 +337,12 @@ impl Combination {
 /// Derives the plan from `seed`. The nodes have the product's default settings, except for
 /// `minority` and that some runs detect failures faster.
 pub(crate) fn plan(seed: u64, fixed: Selection) -> Plan {
+    if fixed.has_mixed_versions {
+        let rng = &mut seeded(seed, 40, 40);
+        let mut plan = draw_plan(seed, fixed.with_mixed_versions(rng));
+        plan.versions = Some(MixedVersions::draw(plan.nodes, rng));
+        return plan;
+    }
     if !fixed.is_one_fault {
         return draw_plan(seed, fixed);
     }

@@ -37,10 +37,17 @@ fn label(index: usize) -> String {
     format!("{}{}", ["caller", "callee"][index % 2], index / 2)
 }
 
-impl Workload for Phones {
-    fn apps(&self, plan: &Plan) -> Apps {
+fn answer() -> Answer {
+    Answer::new(AnswerOptions {
+        ring: Duration::from_millis(700),
+        ..AnswerOptions::default()
+    })
+}
+
+impl Phones {
+    fn b2bua(&self) -> B2bua {
         let is_registrar = self.kind == WorkloadKind::Registrar;
-        let route = move |invite: &Message, _: Source<'_>| {
+        B2bua::new(move |invite: &Message, _: Source<'_>| {
             let called = Uri::parse(invite.request_uri()).ok();
             let call = called.and_then(|uri| uri.user?.strip_prefix("call")?.parse().ok());
             let call = call.ok_or_else(|| Reply::new(404))?;
@@ -52,21 +59,40 @@ impl Workload for Phones {
                 ring_timeout: RING_TIMEOUT,
                 ..Route::to(&target)
             })
-        };
-        let apps = match plan.b2bua {
-            true => Apps::from(B2bua::new(route)),
-            false => Apps::from(Answer::new(AnswerOptions {
-                ring: Duration::from_millis(700),
-                ..AnswerOptions::default()
-            })),
-        };
-        if !is_registrar {
+        })
+    }
+
+    /// Adds the registrar, if the workload has one.
+    fn with_registrar(&self, apps: Apps, plan: &Plan) -> Apps {
+        if self.kind != WorkloadKind::Registrar {
             return apps;
         }
 
         let users = apps::users((0..plan.calls).map(user), PASSWORD);
         apps.users(users.into())
             .registrar(RegistrationLimits::default())
+    }
+}
+
+impl Workload for Phones {
+    fn apps(&self, plan: &Plan) -> Apps {
+        match plan.b2bua {
+            true => self.with_registrar(self.b2bua().into(), plan),
+            false => answer().into(),
+        }
+    }
+
+    fn apps_of(&self, env: &Env, node: usize) -> Apps {
+        let plan = &env.plan;
+        let Some(versions) = plan.versions else {
+            return self.apps(plan);
+        };
+
+        let incarnations = env.nodes.all[node].incarnations;
+        match plan.b2bua {
+            true => self.with_registrar(versions.apps(self.b2bua(), node, incarnations), plan),
+            false => versions.apps(answer(), node, incarnations),
+        }
     }
 
     fn observer_settings(&self) -> Settings {

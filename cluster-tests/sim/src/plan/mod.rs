@@ -14,7 +14,7 @@ use callring_proto::cluster::wire::Frame;
 use rand::RngExt as _;
 
 use crate::clock::NOMINAL_PPM;
-use crate::combined::Combination;
+use crate::combined::{Combination, MixedVersions};
 use crate::outage::Mutation;
 use crate::random::seeded;
 use crate::virtual_ip::Addressing;
@@ -370,6 +370,8 @@ pub struct Plan {
     pub delay_us: u64,
     /// Whether the exemptions for partitions do not apply.
     pub is_one_fault: bool,
+    /// The versions of the application, if the nodes differ.
+    pub versions: Option<MixedVersions>,
     /// The nodes' `minority`. Most plans have `Serve`, so that both sides of a partition serve.
     pub minority: MinorityPolicy,
     /// Frames between members that need a retransmission, per mille.
@@ -426,6 +428,7 @@ impl Plan {
             duplication: 0,
             delay_us: 200,
             is_one_fault: false,
+            versions: None,
             minority: MinorityPolicy::Serve,
             frame_loss: 0,
             frame_duplication: 0,

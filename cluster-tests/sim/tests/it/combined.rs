@@ -62,6 +62,28 @@ fn one_fault_among_three_needs_no_exemption_for_partitions() {
 }
 
 #[test]
+fn mixed_versions_lose_no_call_when_a_node_is_killed_or_unplugged() {
+    let mut total = Exercise::default();
+    for (fault, seeds) in [(FaultKind::Kill, 0..12), (FaultKind::Unplug, 12..24)] {
+        let selection = Selection {
+            fault: Some(fault),
+            has_mixed_versions: true,
+            ..Selection::default()
+        };
+        for seed in seeds {
+            let outcome = run(selection, seed);
+            let violations = outcome.violations;
+            assert!(violations.is_empty(), "{fault:?} {seed}: {violations:?}");
+            total.add(&outcome.exercise);
+        }
+    }
+    assert!(
+        total.answered * 2 > total.calls && total.takeovers > 24,
+        "{total}"
+    );
+}
+
+#[test]
 fn returning_node_sends_nothing_that_it_has_held() {
     let selection = Selection {
         is_one_fault: true,

@@ -8,6 +8,7 @@
 //! The table in `context/mod.rs` defines `may_act` and `is_absent`.
 
 use bytes::Bytes;
+use callring_base::app_version::AppVersion;
 use callring_base::ids::{Ballot, CallId, MemberId, Version};
 use callring_base::limits::T1_X64;
 use callring_base::time::{Duration, Instant};
@@ -196,6 +197,33 @@ impl<HeldOutput> OwnedMut<'_, HeldOutput> {
         entry.promised = ballot;
         entry.role = Role::Owned(Box::new(OwnedCall::new_call(key, ballot, now)));
         self.cluster.records.insert(key, entry);
+    }
+
+    /// Sets the application that runs the call, and the version of its state. Members that support
+    /// it are preferred as replicas and successors (rule 40).
+    pub fn set_app(&mut self, name: &str, version: u16) {
+        if let Some(owned) = self.cluster.records.owned_mut(self.key) {
+            owned.set_app(self.cluster.cx.apps.id(name, version));
+        }
+    }
+
+    /// Stops running a call that this member owns at `ballot` but cannot read, and hands it over to
+    /// a member that can. `app` has written its state, if that is known. The call's messages wait
+    /// meanwhile. [`Effect::NoReader`] follows if no member takes it (rule 40c).
+    pub fn seek_reader(&mut self, ballot: Ballot, app: Option<&AppVersion>, now: Instant) {
+        let key = self.key;
+        let cx = &mut self.cluster.cx;
+        let mut undelivered = cx.effects.recall(key, &mut cx.stats.dropped);
+
+        match self.cluster.records.owned_mut(key) {
+            Some(owned) if owned.record().ballot == ballot => {
+                owned.set_app(app.and_then(|app| cx.apps.id(&app.name, app.version)));
+                owned.become_interim(undelivered, now);
+                cx.work.add(Work::Advance(key));
+            }
+            _ => cx.work.route_all(key, undelivered.take()),
+        }
+        self.cluster.run_pending(now);
     }
 
     /// Replicates a new `state` of the call. Outputs held afterwards wait for this version.

@@ -32,6 +32,8 @@ pub struct Gauges {
     /// committed version no other present member has acknowledged, and replicas of an absent
     /// owner's calls that list no other present member.
     pub uncovered: u64,
+    /// Answered calls that are owned here, and that no other present member can read.
+    pub without_reader: u64,
     /// Outputs, such as SIP messages, that wait until their call's state is replicated.
     pub held: u64,
     /// Owned user records (registrations).
@@ -55,6 +57,7 @@ impl Gauges {
         self.under_replicated += other.under_replicated;
         self.in_setup += other.in_setup;
         self.uncovered += other.uncovered;
+        self.without_reader += other.without_reader;
         self.held += other.held;
         self.names += other.names;
         self.names_uncovered += other.names_uncovered;
@@ -218,6 +221,7 @@ impl<'a, HeldOutput> Records<'a, HeldOutput> {
             member != self.cx.me() && has_committed && is_present(&&member)
         });
         gauges.uncovered += u64::from(!is_covered && !is_uncommitted);
+        gauges.without_reader += u64::from(is_covered && owned.lacks_reader(self.cx));
     }
 
     fn gauge_replica(&self, record: &Record, gauges: &mut Gauges) {

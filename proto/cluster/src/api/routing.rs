@@ -9,7 +9,9 @@ use callring_base::time::Instant;
 use crate::context::MemberShard;
 use crate::dispatch::Cluster;
 use crate::message_queue::{MessageQueue, RoutedMessage};
-use crate::wire::{Egress, Frame, RelayPayload, SignalAnswer};
+use crate::wire::{
+    ClaimRejection, Egress, Frame, HandoverRequest, RejectionReason, RelayPayload, SignalAnswer,
+};
 use crate::work_queue::RateLimit;
 
 /// Sends messages to the owners of records, and claims records that have none.
@@ -93,6 +95,24 @@ impl<HeldOutput> Routing<'_, HeldOutput> {
         queue.push(RoutedMessage::local(order, now));
         self.cluster.claimant().start_claim(key, queue, None, now);
         self.cluster.run_pending(now);
+    }
+
+    /// Claims a call whose owner has requested that, and which this member can read.
+    pub fn accept_handover(&mut self, request: &HandoverRequest, now: Instant) {
+        self.cluster.maintenance().accept_handover(request);
+        self.cluster.run_pending(now);
+    }
+
+    /// Notifies the owner of `ballot` that this member cannot read its call (rule 40). The reason
+    /// is that of a member without a replica.
+    pub fn decline(&mut self, key: CallId, ballot: Ballot) {
+        let rejection = ClaimRejection {
+            key,
+            ballot,
+            reason: RejectionReason::NoCopy,
+        };
+        let frame = Frame::ClaimRejection(rejection);
+        self.cluster.cx.send(ballot.owner, key, frame);
     }
 
     /// Claims a named record for which no message is waiting. It is created here unless a member

@@ -79,6 +79,7 @@ pub(crate) mod failure_detector;
 mod heartbeats;
 mod indirect_paths;
 mod initiative;
+mod known_apps;
 mod links;
 mod majority;
 mod outages;
@@ -108,6 +109,8 @@ use self::effect_queue::EffectQueue;
 use self::failure_detector::FailureDetector;
 use self::indirect_paths::IndirectPaths;
 use self::initiative::Initiative;
+pub(crate) use self::known_apps::AppId;
+use self::known_apps::KnownApps;
 use self::links::LinkHandler;
 use self::majority::Majority;
 use self::readiness::Readiness;
@@ -172,6 +175,8 @@ pub(crate) struct ClusterContext<HeldOutput> {
     /// How each kind of named record is merged. A *named record* (`is_name`, NAMES.md), such as a
     /// user's registrations, has a key that any member can compute.
     pub(crate) kinds: RecordKinds,
+    /// The applications of the owned calls (rule 40).
+    pub(crate) apps: KnownApps,
     pub(crate) sabotage: Sabotage,
     pub(crate) topology: Topology,
     pub(crate) majority: Majority,
@@ -226,6 +231,7 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
             detector: FailureDetector::new(policy.silence),
             policy,
             kinds,
+            apps: KnownApps::default(),
             sabotage: Sabotage::default(),
             topology: Topology::new(view),
             majority: Majority::default(),

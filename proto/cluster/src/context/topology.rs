@@ -105,6 +105,14 @@ impl Topology {
         self.view.member(self.me)
     }
 
+    /// Returns whether `member` advertises its applications, and runs another build than this one.
+    pub(crate) fn is_other_build(&self, member: MemberId) -> bool {
+        let both = self.view.member(member).zip(self.own_info());
+        both.is_some_and(|(other, own)| {
+            other.meta.apps.is_some() && !other.meta.is_same_build(&own.meta)
+        })
+    }
+
     /// Returns since when no other member has been live.
     pub(crate) fn alone_since(&self) -> Option<Instant> {
         self.alone_since
@@ -208,7 +216,7 @@ impl Topology {
     }
 }
 
-/// Returns the parts of a view that determine the ring.
+/// Returns the parts of a view that determine the ring and the choice of replicas.
 fn ring_inputs(view: &View) -> Vec<impl PartialEq + '_> {
     let members = view.live().map(|info| {
         let meta = &info.meta;
@@ -219,6 +227,7 @@ fn ring_inputs(view: &View) -> Vec<impl PartialEq + '_> {
             meta.draining,
             info.known,
             [&*meta.site, &*meta.zone],
+            &meta.apps,
         )
     });
     members.collect()

@@ -2,7 +2,8 @@
 //!
 //! A member becomes the owner only by a *claim*, which the others grant with a *promise*. The owner
 //! therefore merely asks one of the call's replicas, the *successor*, to claim, and then promises.
-//! If the request is ignored, the owner keeps the call.
+//! If the request is ignored, or declined by a member that cannot read the call (rule 40), the owner
+//! keeps the call.
 
 use callring_base::ids::{CallId, MemberId};
 use callring_base::time::{Duration, Instant};
@@ -13,7 +14,8 @@ use crate::context::ClusterTimer;
 use crate::effect::Effect;
 use crate::owner::OwnedCall;
 use crate::view::MemberInfo;
-use crate::wire::HandoverRequest;
+use crate::wire::{ClaimRejection, HandoverRequest, RejectionReason};
+use crate::work_queue::Work;
 
 /// The handovers requested per round. With `ROUND_INTERVAL` that is 6,400 a second.
 const HANDOVERS_PER_ROUND: usize = 64;
@@ -106,39 +108,56 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
             return;
         }
 
-        let takes_calls = |member: MemberId| {
-            let info = self.cx.view().member(member);
-            info.is_some_and(MemberInfo::takes_calls) && !self.cx.is_absent(member, key)
-        };
-        match owned
-            .record()
-            .members
-            .iter()
-            .copied()
-            .find(|member| takes_calls(*member))
-        {
-            Some(successor) => owned.request_handover(self.cx, successor, now),
-            // No replica can take the call, so move the replicas first.
-            None => owned.move_replicas(self.cx, now),
+        owned.invite_successor(self.cx, now);
+    }
+
+    /// Handles an owner's handover request. The shard first checks that it can read a call (rule
+    /// 40b).
+    pub(crate) fn on_handover_request(&mut self, from: MemberId, request: HandoverRequest) {
+        if request.ballot.owner != from || !self.may_accept_handover(&request) {
+            return;
+        }
+
+        if !request.key.is_name() {
+            self.cx.effects.push(Effect::HandoverOffered(request));
+        } else if !self.cx.is_congested() {
+            // Otherwise the owner will request it again.
+            self.accept_handover(&request);
         }
     }
 
-    /// Handles an owner's handover request. This member claims only if its replica has the owner's
-    /// current ballot (epoch and owner).
-    pub(crate) fn on_handover_request(&mut self, from: MemberId, request: &HandoverRequest) {
-        let key = request.key;
+    /// Returns whether this member takes calls, and its replica has the owner's current ballot
+    /// (epoch and owner).
+    fn may_accept_handover(&self, request: &HandoverRequest) -> bool {
         let own = self.cx.topology.own_info();
-        if own.is_none_or(|info| !info.takes_calls()) {
-            return;
-        }
-        if key.is_name() && self.cx.is_congested() {
-            return; // The owner will request it again.
-        }
+        let replica = self.records.replica(request.key);
+        own.is_some_and(MemberInfo::takes_calls)
+            && replica.is_some_and(|replica| replica.record.ballot == request.ballot)
+    }
 
-        let replica = self.records.replica(key);
-        let is_current = replica.is_some_and(|replica| replica.record.ballot == request.ballot);
-        if is_current && request.ballot.owner == from {
-            self.cx.work.claim_without_messages(key, Some(from));
+    /// Claims the record of a handover request, if that is still possible.
+    pub(crate) fn accept_handover(&mut self, request: &HandoverRequest) {
+        if self.may_accept_handover(request) {
+            let owner = request.ballot.owner;
+            self.cx
+                .work
+                .claim_without_messages(request.key, Some(owner));
         }
+    }
+
+    /// Handles a rejection if it means that its sender cannot read a call that is owned here.
+    /// Returns whether it does.
+    pub(crate) fn on_declined(&mut self, from: MemberId, rejection: &ClaimRejection) -> bool {
+        let key = rejection.key;
+        let is_declined = |owned: &&mut OwnedCall<HeldOutput>| {
+            rejection.reason == RejectionReason::NoCopy && owned.record().ballot == rejection.ballot
+        };
+        let Some(owned) = self.records.owned_mut(key).filter(is_declined) else {
+            return false;
+        };
+
+        owned.on_declined(from);
+        self.cx.work.add(Work::Advance(key));
+        true
     }
 }

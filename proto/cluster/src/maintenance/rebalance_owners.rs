@@ -18,7 +18,7 @@ use super::ring_cursor::{RingCursor, STEP_INTERVAL};
 use crate::context::ClusterTimer;
 use crate::owner::OwnedCall;
 use crate::sabotage::Break;
-use crate::view::{MemberInfo, View};
+use crate::view::{AppSupport, MemberInfo, View};
 
 /// The delay after replicas were rebalanced, so that they have arrived and the loads are current.
 const START_DELAY: Duration = Duration::from_secs(2);
@@ -140,7 +140,10 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
         }
 
         let may_take = |member: MemberId| {
-            owned.record().members.contains(&member) && !self.cx.is_absent(member, key)
+            // The call need not move, so it goes only to a member that is known to read it.
+            let is_reader = !owned.is_selective(self.cx)
+                || owned.support(self.cx, member) == AppSupport::Supported;
+            owned.record().members.contains(&member) && !self.cx.is_absent(member, key) && is_reader
         };
         let successor = self
             .jobs

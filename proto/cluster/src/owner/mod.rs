@@ -21,6 +21,7 @@ mod divergence;
 mod first_record;
 mod gate;
 mod named_record;
+mod readers;
 mod reconfigure;
 mod transient;
 
@@ -36,7 +37,7 @@ pub use self::divergence::{Fork, Reconciled};
 use self::first_record::FirstRecord;
 pub(super) use self::gate::Gate;
 use self::transient::{LazyTransient, RejectedClaim, RequestedHandover, TransientState};
-use crate::context::{ClusterContext, ClusterTimer, ENDED, ReleaseMark, Urgency};
+use crate::context::{AppId, ClusterContext, ClusterTimer, ENDED, ReleaseMark, Urgency};
 use crate::effect::Effect;
 use crate::lineage::Lineage;
 use crate::message_queue::{MessageQueue, RoutedMessage};
@@ -87,6 +88,8 @@ pub(super) struct OwnedCall<HeldOutput> {
     /// When `record.state` was written.
     written_at: Instant,
     stage: Stage,
+    /// The application that has written the state. A named record has none.
+    app: Option<AppId>,
     /// The call needs replicas but no member is available. It stays [`Stage::LocalOnly`] until one
     /// is.
     awaits_replica_target: bool,
@@ -153,6 +156,7 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
             record,
             written_at: now,
             stage,
+            app: None,
             awaits_replica_target: false,
             first_record: FirstRecord::Confirmed,
             is_withheld: false,
@@ -261,9 +265,10 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
         self.stage == Stage::Active
     }
 
-    /// Returns whether the call may process input, which it may unless it is activating.
+    /// Returns whether the call may process input, which it may unless it is activating or this
+    /// member cannot read it.
     pub(super) fn is_running(&self) -> bool {
-        self.stage != Stage::Activating
+        self.stage != Stage::Activating && !self.transient.is_interim()
     }
 
     /// Returns whether the call is active, fully committed and has nothing in progress, so that it
@@ -359,7 +364,7 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
         if self.stage == Stage::LocalOnly {
             self.stage = Stage::Active;
             self.awaits_replica_target = false;
-            self.record.members = cx.propose_replicas(self.record.key, &Members::new());
+            self.record.members = self.proposed_replicas(cx);
         }
     }
 
@@ -443,9 +448,19 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
         self.transient.queue.remove(matches)
     }
 
-    /// Queues a message during activation. Returns `false` if the queue is full.
+    /// Queues a message while the call is not running. Returns `false` if the queue is full.
     pub(super) fn enqueue(&mut self, routed: RoutedMessage) -> bool {
         self.transient.queue.push(routed)
+    }
+
+    /// Returns the highest local CSeq number that earlier owners may have used. The claim has
+    /// leased one block above it (rule 23).
+    fn cseq_floor(&self, cx: &ClusterContext<HeldOutput>) -> u32 {
+        if cx.breaks(Break::NoLeaseFloor) {
+            0
+        } else {
+            self.record.lease.saturating_sub(CSEQ_LEASE)
+        }
     }
 
     /// Starts to serve the call once all live listed members have the new ballot (rule 14).
@@ -454,12 +469,7 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
         self.stage = Stage::Active;
 
         let first_message_at = self.transient.queue.oldest();
-        // Rule 23: the claim has leased one block above all that earlier owners may have used.
-        let cseq_floor = if cx.breaks(Break::NoLeaseFloor) {
-            0
-        } else {
-            self.record.lease.saturating_sub(CSEQ_LEASE)
-        };
+        let cseq_floor = self.cseq_floor(cx);
         let mut record = Box::new(self.record.clone());
         record.age_ms = if cx.breaks(Break::TimersRestart) {
             0

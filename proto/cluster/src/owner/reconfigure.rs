@@ -39,6 +39,7 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
             .iter()
             .any(|member| cx.is_absent(*member, key))
             || self.lacks_off_site(cx)
+            || self.needs_reader_first(cx)
     }
 
     /// Returns whether all replicas are in this site although one could be in another.
@@ -48,7 +49,7 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
     }
 
     /// Returns whether the call has too few replicas, an absent one, or none in another site that
-    /// could have one.
+    /// could have one, or whether its successor should be a member that can read it.
     pub(crate) fn is_under_replicated(&self, cx: &ClusterContext<HeldOutput>) -> bool {
         let record = &self.record;
         let awaits_member = self.awaits_replica_target
@@ -63,6 +64,7 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
                 .listed()
                 .any(|member| cx.is_absent(member, record.key))
             || self.lacks_off_site(cx)
+            || self.needs_reader_first(cx)
     }
 
     /// Returns whether a call lists more replicas than the policy requires. That happens if its old
@@ -78,7 +80,7 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
             return;
         }
 
-        let members = cx.propose_replicas(self.record.key, &self.record.members);
+        let members = self.proposed_replicas(cx);
         let listed = &self.record.members;
         let has_new_member = members.iter().any(|member| !listed.contains(member));
 
@@ -87,20 +89,28 @@ impl<HeldOutput> OwnedCall<HeldOutput> {
         let is_complete = members.len() + 1 >= cx.policy.copies;
         let can_drop_gone = is_complete && listed.iter().any(|member| cx.view().is_gone(*member));
 
+        let is_reordered = members.len() == listed.len() && members != *listed;
+
         // Silent members stay listed until they are replaced, because they may hold the only
         // replica.
-        if has_new_member || can_drop_gone {
+        if has_new_member || can_drop_gone || is_reordered {
             self.change_members(cx, members, now);
         }
+    }
+
+    /// Returns the listed replicas that are not absent, completed from the ring.
+    pub(super) fn proposed_replicas(&self, cx: &ClusterContext<HeldOutput>) -> Members {
+        let members = cx.propose_replicas(self.record.key, &self.record.members);
+        self.with_reader_first(cx, members)
     }
 
     /// Returns the replica set that the ring proposes.
     pub(super) fn ring_replicas(&self, cx: &ClusterContext<HeldOutput>) -> Members {
         let count = cx.policy.copies.saturating_sub(1);
-        cx.topology
-            .ring_candidates(self.record.key, count, |_| false)
-            .into_iter()
-            .collect()
+        let members = cx
+            .topology
+            .ring_candidates(self.record.key, count, |_| false);
+        self.with_reader_first(cx, members.into_iter().collect())
     }
 
     /// Moves the replicas to the ring's proposal, unless any member involved is absent.

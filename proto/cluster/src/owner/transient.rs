@@ -29,7 +29,13 @@ pub(super) struct TransientState {
     pub(super) rejected_claim: Option<RejectedClaim>,
     /// The previous owner, if the call was taken over without its consent. Cleared on activation.
     pub(super) taken_from: Option<MemberId>,
-    /// Messages that wait for the activation, in which the replicas acknowledge the new owner.
+    /// The members that have failed to read their replica (rule 40).
+    pub(super) declined_by: Vec<MemberId>,
+    /// Set while this member cannot read the call: when it stops waiting for one that can (rule
+    /// 40d).
+    pub(super) interim_until: Option<Instant>,
+    /// Messages that wait for the activation, in which the replicas acknowledge the new owner, or
+    /// for a member that can read the call.
     pub(super) queue: MessageQueue,
 }
 
@@ -74,6 +80,20 @@ impl From<TransientState> for LazyTransient {
 }
 
 impl LazyTransient {
+    /// Returns whether this member owns the call without being able to read it.
+    pub(super) fn is_interim(&self) -> bool {
+        self.0
+            .as_ref()
+            .is_some_and(|state| state.interim_until.is_some())
+    }
+
+    /// Returns whether this member or a replica has failed to read the call.
+    pub(super) fn has_unable_member(&self) -> bool {
+        self.0
+            .as_ref()
+            .is_some_and(|state| state.interim_until.is_some() || !state.declined_by.is_empty())
+    }
+
     /// Frees the state if it is empty.
     pub(super) fn free_if_empty(&mut self) {
         let has_claim =
@@ -81,7 +101,7 @@ impl LazyTransient {
         let has_handover = self.handover.is_some() || self.handover_since.is_some();
         let has_reconfiguration = self.reconfiguration.is_some() || !self.stray.is_empty();
 
-        if !has_claim && !has_handover && !has_reconfiguration {
+        if !has_claim && !has_handover && !has_reconfiguration && !self.has_unable_member() {
             self.0 = None;
         }
     }

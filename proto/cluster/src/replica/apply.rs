@@ -22,6 +22,7 @@ use callring_base::time::{Instant, millis};
 
 use super::ReplicaHandler;
 use crate::context::{ENDED, MemberShard};
+use crate::effect::Effect;
 use crate::records::{Replica, Role};
 use crate::recovery::QUERY_MARKER;
 use crate::sabotage::Break;
@@ -147,6 +148,16 @@ impl<HeldOutput> ReplicaHandler<'_, HeldOutput> {
             if !record.has_ended() && !self.cx.reports_discarded {
                 self.cx.report_ended(former, ballot);
             }
+        }
+
+        // Another build may have written a state that this one advertises, and fails to decode. Its
+        // owner should know that before the call has to move (rule 40a).
+        if self.cx.view().has_mixed_builds()
+            && entry.record().is_none_or(|former| former.ballot < ballot)
+            && !record.has_ended()
+            && self.cx.topology.is_other_build(ballot.owner)
+        {
+            self.cx.effects.push(Effect::ForeignReplica { key });
         }
 
         let replica = Box::new(Replica { record, at: now });

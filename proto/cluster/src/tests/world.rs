@@ -395,6 +395,12 @@ impl World {
                 self.checker.activated(key, record.ballot, &log);
                 self.nodes[nth].logs.insert(key, log);
             }
+            Effect::HandoverOffered(request) => {
+                let now = self.node_now(nth);
+                if let Some(cluster) = &mut self.nodes[nth].cluster {
+                    cluster.routing().accept_handover(&request, now);
+                }
+            }
             Effect::Yielded { key } => {
                 node.logs.remove(&key);
                 self.note(Some(key), || format!("node{nth}: yields"));

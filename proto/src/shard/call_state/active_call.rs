@@ -1,9 +1,13 @@
 //! An active call on its owner: its SIP state, application and timers.
 
 use std::any::Any;
+use std::fmt;
 use std::sync::Arc;
 
-use callring_app::{AnyApp, AppStateError, Apps, Event, InDialogRequest, SignalRejection, TimerId};
+use callring_app::{
+    AnyApp, AppStateError, Apps, Event, InDialogRequest, SignalRejection, TimerId, UnreadableApp,
+};
+use callring_base::app_version::AppVersion;
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
 use callring_base::limits::PEERS_PER_CALL_MAX;
@@ -123,15 +127,21 @@ pub(crate) struct DeferredRequest {
     pub(crate) retry_at: Option<Instant>,
 }
 
-/// Why a snapshot cannot become a call on this node. Nothing was changed.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum RestoreError {
-    #[error("the state has duplicate legs or too many legs")]
-    Legs,
-    #[error("application {0} does not exist on this node")]
-    App(String),
-    #[error(transparent)]
-    AppState(#[from] AppStateError),
+/// A call whose legs this node can restore, but not the state of its application.
+#[derive(thiserror::Error)]
+#[error("application {app}: {error}")]
+pub(crate) struct UnreadableCall {
+    /// The call, with an [`UnreadableApp`] in place of its application.
+    pub(crate) call: ActiveCall,
+    /// The application that has written the state.
+    pub(crate) app: AppVersion,
+    error: AppStateError,
+}
+
+impl fmt::Debug for UnreadableCall {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
 }
 
 impl ActiveCall {
@@ -253,7 +263,7 @@ impl ActiveCall {
         age: Duration,
         apps: &Apps,
         now: Instant,
-    ) -> Result<Self, RestoreError> {
+    ) -> Result<Self, Box<UnreadableCall>> {
         let CallSnapshot {
             sip,
             pending_invites,
@@ -270,12 +280,6 @@ impl ActiveCall {
         } = snapshot;
 
         peers.truncate(PEERS_PER_CALL_MAX);
-        if !sip.other_legs.is_valid() {
-            return Err(RestoreError::Legs);
-        }
-        let Some(app) = apps.named(&app) else {
-            return Err(RestoreError::App(app));
-        };
 
         let written = now - age;
         let mut sip = sip.restore(written);
@@ -291,7 +295,6 @@ impl ActiveCall {
         }
 
         let span = |ms: u32| Duration::from_millis(u64::from(ms));
-        let app_state = app.decode(app_version, &app_state)?;
         let timers = timers.into_iter();
 
         // If an ended call has no accounting, its owner had no CDR to deliver.
@@ -305,7 +308,7 @@ impl ActiveCall {
             tasks.close();
         }
 
-        Ok(Self {
+        let with_app = |app, state| Self {
             accounting,
             tasks,
             timers: timers.map(|(id, ms)| (id, written + span(ms))).collect(),
@@ -313,8 +316,25 @@ impl ActiveCall {
             peers,
             user: user.map(Box::new),
             lingering,
-            ..Self::with_state(sip, app_state, Arc::clone(app), now)
-        })
+            ..Self::with_state(sip, state, app, now)
+        };
+
+        let error = match apps.named(&app) {
+            Some(own) => match own.decode(app_version, &app_state) {
+                Ok(state) => return Ok(with_app(Arc::clone(own), state)),
+                Err(error) => error,
+            },
+            None => AppStateError::Missing,
+        };
+
+        let app = AppVersion::new(&app, app_version);
+        let stand_in = Arc::new(UnreadableApp {
+            written_by: app.clone(),
+            state: app_state,
+        });
+        let state = stand_in.fresh();
+        let call = with_app(stand_in, state);
+        Err(Box::new(UnreadableCall { call, app, error }))
     }
 
     /// Returns whether the call is established or has ended. Any other state is soon replaced.

@@ -229,6 +229,11 @@ impl Tasks {
         }
     }
 
+    /// Cancels the tasks whose payload only the application can build.
+    pub(crate) fn cancel_those_of_state(&mut self) {
+        self.open.retain(|pending| !pending.task.of_state);
+    }
+
     /// Fails a task that cannot start.
     pub(crate) fn reject(&mut self, id: TaskId, function: &str, error: TaskError) {
         self.cancel(id);

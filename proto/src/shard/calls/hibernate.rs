@@ -153,21 +153,22 @@ impl CallsHandler<'_> {
             return false;
         };
 
-        match stored::decode_call(&state, age, &self.cx.apps, now) {
-            Ok(call) => {
-                self.calls.reactivate(key, hibernated, Box::new(call));
-                true
-            }
+        let call = match stored::decode_call(&state, age, &self.cx.apps, now) {
+            Ok(call) => Some(call),
+            // A reload may have removed the call's application.
             Err(error) => {
-                tracing::error!(
-                    ?key,
-                    %error,
-                    "cannot decode the state of a hibernated call; the call is lost"
-                );
-                self.drop_hibernated(key, hibernated, now);
-                false
+                let record = self.cx.cluster.records().get(key);
+                let record = record.map(|(record, _)| record.clone());
+                record.and_then(|record| self.on_unreadable(&record, error, now))
             }
-        }
+        };
+
+        let Some(call) = call else {
+            self.drop_hibernated(key, hibernated, now);
+            return false;
+        };
+        self.calls.reactivate(key, hibernated, Box::new(call));
+        true
     }
 
     /// Removes a hibernated call that has left this shard from the counters and indexes.

@@ -399,8 +399,10 @@ impl CallsHandler<'_> {
         // Only the tombstone is left.
         let cx = &mut *self.cx;
         let state = cx.cluster.owned(key).state(now);
-        let call =
-            state.and_then(|(state, age)| stored::decode_call(&state, age, &cx.apps, now).ok());
+        let call = state.and_then(|(state, age)| {
+            let call = stored::decode_call(&state, age, &cx.apps, now);
+            call.or_else(stored::StateError::without_app).ok()
+        });
         if let Some(call) = &mut call.filter(|call| call.sip.ended().is_some()) {
             CallRunner { key, call, cx }.set_cdr_pending(pending, now);
         }

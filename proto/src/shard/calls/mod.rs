@@ -19,6 +19,7 @@ mod table;
 mod takeover;
 mod target_refresh;
 pub(super) mod task_right;
+mod unreadable;
 
 use bytes::Bytes;
 use callring_app::Event;
@@ -70,6 +71,9 @@ impl CallsHandler<'_> {
 
     /// Adds a call to this shard.
     fn insert(&mut self, key: CallId, call: Box<ActiveCall>, now: Instant) {
+        let mut owned = self.cx.cluster.owned_mut(key);
+        owned.set_app(call.app.name(), call.app.state_version());
+
         if call.sip.ended().is_none() {
             for (_, peer) in &call.peers {
                 self.cx.peers.begin(peer, now);

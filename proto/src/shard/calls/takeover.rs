@@ -19,7 +19,7 @@ use callring_sip::method::Method;
 use super::CallsHandler;
 use super::target_refresh::{BATCH, RefreshReason};
 use crate::io::Step;
-use crate::shard::call_state::dialog_hash;
+use crate::shard::call_state::{ActiveCall, dialog_hash};
 use crate::shard::common::Trigger;
 use crate::shard::stored;
 
@@ -44,27 +44,27 @@ impl Takeover {
 impl CallsHandler<'_> {
     /// Restores a call from its record and completes what the previous owner left pending (SIP.md
     /// S4).
-    pub(crate) fn take_over(
+    pub(crate) fn take_over(&mut self, record: &Record, takeover: Takeover, now: Instant) {
+        let age = Duration::from_millis(u64::from(record.age_ms));
+        let call = match stored::decode_call(&record.state, age, &self.cx.apps, now) {
+            Ok(call) => Some(call),
+            Err(error) => self.on_unreadable(record, error, now),
+        };
+        if let Some(call) = call {
+            self.continue_call(record, call, takeover, now);
+        }
+    }
+
+    /// Runs a call that has been restored from `record`.
+    pub(super) fn continue_call(
         &mut self,
-        key: CallId,
         record: &Record,
+        mut call: ActiveCall,
         takeover: Takeover,
         now: Instant,
     ) {
+        let key = record.key;
         let age = Duration::from_millis(u64::from(record.age_ms));
-        let mut call = match stored::decode_call(&record.state, age, &self.cx.apps, now) {
-            Ok(call) => call,
-            Err(error) => {
-                // The record is kept, so that a member that can decode it may still take over.
-                tracing::error!(
-                    ?key,
-                    %error,
-                    "cannot take over a call: this node cannot decode its state"
-                );
-                return;
-            }
-        };
-
         tracing::debug!(?key, epoch = record.ballot.epoch, "adopted");
         self.trace_takeover(record, takeover);
 

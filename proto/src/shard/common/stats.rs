@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use callring_base::reason::Outcome;
-use callring_base::time::{Duration, micros};
+use callring_base::time::{Duration, Instant, micros};
 use callring_cluster::stats::{Buckets, MICROS};
 
-use crate::io::{DutyKind, FlowSummary, Histogram};
+use crate::io::{DutyKind, FlowSummary, Histogram, UnreadableCalls};
 
 /// Histogram bounds for how long UAs stay disconnected, in microseconds: 0.1 s to 3 minutes.
 const DISCONNECT_BOUNDS: &[u64] = &[
@@ -68,6 +68,8 @@ pub(crate) struct ShardStats {
     pub(crate) redials: LabelledCounter,
     /// Ended calls, by outcome.
     ended: BTreeMap<Outcome, u64>,
+    /// The calls that were hung up because no member could read them, and when the last was.
+    unreadable: Option<(UnreadableCalls, Instant)>,
     /// REGISTER responses, by status.
     pub(crate) registers: LabelledCounter,
     /// Digest challenges and authentication results.
@@ -94,6 +96,24 @@ pub(crate) struct ShardStats {
 impl ShardStats {
     pub(crate) fn count_ended(&mut self, outcome: Outcome) {
         *self.ended.entry(outcome).or_insert(0) += 1;
+    }
+
+    /// Counts a call that no member could read.
+    pub(crate) fn count_unreadable(&mut self, problem: String, now: Instant) {
+        let (calls, last_at) = self
+            .unreadable
+            .get_or_insert_with(|| (UnreadableCalls::default(), now));
+        calls.count += 1;
+        calls.problem = problem;
+        *last_at = now;
+    }
+
+    pub(crate) fn unreadable(&self, now: Instant) -> Option<UnreadableCalls> {
+        let (calls, last_at) = self.unreadable.as_ref()?;
+        Some(UnreadableCalls {
+            ago_s: now.since(*last_at).as_secs(),
+            ..calls.clone()
+        })
     }
 
     /// Returns the numbers of ended calls, in the format of
@@ -153,6 +173,7 @@ impl Default for ShardStats {
             rejected_requests: LabelledCounter::default(),
             redials: LabelledCounter::default(),
             ended: BTreeMap::new(),
+            unreadable: None,
             registers: LabelledCounter::default(),
             auth: LabelledCounter::default(),
             duties: LabelledCounter::default(),

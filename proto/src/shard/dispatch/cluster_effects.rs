@@ -11,6 +11,7 @@
 use bytes::Bytes;
 use callring_app::Signal;
 use callring_app::internal_dialog::is_internal;
+use callring_base::app_version::AppVersion;
 use callring_base::error::SignalError;
 use callring_base::flow::Flow;
 use callring_base::ids::{Ballot, CallId, SHARED};
@@ -92,6 +93,16 @@ impl Shard {
                 };
                 self.on_activated(key, &record, takeover, now);
             }
+            Effect::HandoverOffered(request) => self.calls().on_handover_offered(&request, now),
+            Effect::ForeignReplica { key } => self.calls().check_replica(key, now),
+            Effect::NoReader { record, cseq_floor } => {
+                let takeover = Takeover {
+                    cseq_floor,
+                    requested_at: None,
+                    previous_owner: None,
+                };
+                self.calls().end_unreadable(&record, takeover, now);
+            }
             // A record of a higher ballot has replaced `former`, whose legs the new owner
             // must learn of. That is not needed if the whole record is already on its way there.
             Effect::Superseded { former, .. } if self.discarded.contains(&former) => {}
@@ -159,12 +170,16 @@ impl Shard {
     fn on_activated(&mut self, key: CallId, record: &Record, takeover: Takeover, now: Instant) {
         self.discarded.on_activated(&mut self.cx, key, now);
         match OriginateRequest::read(&record.bare_state()) {
-            Some(request) => {
-                if let Some(call) = request.create_call(&self.cx, key, now) {
-                    self.calls().start(key, call, Some(request.payload), now);
+            Some(request) => match request.create_call(&self.cx, key, now) {
+                Some(call) => self.calls().start(key, call, Some(request.payload), now),
+                None => {
+                    // The call has no state yet, so any version of the application can start it.
+                    let app = AppVersion::new(&request.app, 0);
+                    self.calls()
+                        .seek_reader(key, record.ballot, Some(&app), now);
                 }
-            }
-            None => self.calls().take_over(key, record, takeover, now),
+            },
+            None => self.calls().take_over(record, takeover, now),
         }
 
         // A state that this member gave up earlier must be compared before other members report

@@ -30,6 +30,8 @@ pub(crate) fn summary(
         under_replicated: gauges.under_replicated,
         in_setup: gauges.in_setup,
         uncovered: gauges.uncovered,
+        without_reader: gauges.without_reader,
+        unreadable: cx.stats.unreadable(now),
         ownerless: gauges.ownerless,
         yielded_ms: cx.cluster.records().yielded_ms(now),
         out_of_memory: u64::from(cx.admission_state.is_out_of_memory()),

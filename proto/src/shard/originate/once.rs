@@ -59,7 +59,7 @@ impl OriginateRequest {
             .flow_to(UNSPECIFIED)
             .or_else(|| cx.transport.placeholder_flow());
         let (Some(app), Some(flow)) = (cx.apps.named(&self.app), flow) else {
-            tracing::error!(
+            tracing::warn!(
                 ?key,
                 app = self.app,
                 "cannot originate a call: this node lacks the application or a SIP listener"

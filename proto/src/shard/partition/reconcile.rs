@@ -147,7 +147,10 @@ impl Reconciler<'_> {
     ) -> Option<Branch> {
         let apps = &self.handler.cx.apps;
         let age = Duration::from_millis(record.age_ms.into());
-        let call = match stored::decode_call(&record.state, age, apps, now) {
+        // The comparison needs no application. If an unreadable state prevails, the call goes to a
+        // member that can read it (rule 40).
+        let call = stored::decode_call(&record.state, age, apps, now);
+        let call = match call.or_else(stored::StateError::without_app) {
             Ok(call) => call,
             Err(error) => {
                 tracing::warn!(

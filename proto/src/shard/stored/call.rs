@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use super::tasks::StoredTasks;
 use super::{accounting, compress};
-use crate::shard::call_state::{ActiveCall, CallSnapshot, RestoreError, SipSnapshot};
+use crate::shard::call_state::{ActiveCall, CallSnapshot, SipSnapshot, UnreadableCall};
 
 const FIRST_VERSION: u8 = 1;
 const UNCOMPRESSED_VERSION: u8 = 2;
@@ -114,17 +114,37 @@ impl StateV2 {
     }
 }
 
-/// An error in decoding a record's state. Nothing was changed.
+/// An error in decoding the layout of a record's state.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum StateError {
+pub(crate) enum LayoutError {
     #[error("the state has version {0}, but this build reads up to {COMPRESSED_VERSION}")]
     Version(u8),
     #[error("cannot decode the state: {0}")]
     Body(#[from] ExtensionError),
     #[error("cannot decompress the state")]
     Compression,
+}
+
+/// An error in restoring a call from a record's state. Nothing was changed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum StateError {
     #[error(transparent)]
-    Restore(#[from] RestoreError),
+    Layout(#[from] LayoutError),
+    #[error("the state has duplicate legs or too many legs")]
+    Legs,
+    #[error(transparent)]
+    App(#[from] Box<UnreadableCall>),
+}
+
+impl StateError {
+    /// Returns the call if only its application's state is unreadable. That is enough to inspect
+    /// the call, and to write it back.
+    pub(crate) fn without_app(self) -> Result<ActiveCall, Self> {
+        match self {
+            Self::App(unreadable) => Ok(unreadable.call),
+            other => Err(other),
+        }
+    }
 }
 
 /// Encodes a call as its record's state. `app_state` is from [`ActiveCall::app_state`].
@@ -170,11 +190,16 @@ pub(crate) fn decode_call(
     apps: &Apps,
     now: Instant,
 ) -> Result<ActiveCall, StateError> {
-    Ok(ActiveCall::restore(read_snapshot(state)?, age, apps, now)?)
+    let snapshot = read_snapshot(state)?;
+    if !snapshot.sip.other_legs.is_valid() {
+        return Err(StateError::Legs);
+    }
+
+    Ok(ActiveCall::restore(snapshot, age, apps, now)?)
 }
 
 /// Decodes a record's state without restoring the call.
-pub(crate) fn read_snapshot(state: &[u8]) -> Result<CallSnapshot, StateError> {
+pub(crate) fn read_snapshot(state: &[u8]) -> Result<CallSnapshot, LayoutError> {
     match strip_envelope(state)?.split_first() {
         Some((&FIRST_VERSION, body)) => {
             let (state, _) = Suffix::split::<StateV1>(body)?;
@@ -182,11 +207,11 @@ pub(crate) fn read_snapshot(state: &[u8]) -> Result<CallSnapshot, StateError> {
         }
         Some((&UNCOMPRESSED_VERSION, body)) => Ok(read_uncompressed(body)?),
         Some((&COMPRESSED_VERSION, packed)) => {
-            let body = compress::decompress(packed).ok_or(StateError::Compression)?;
+            let body = compress::decompress(packed).ok_or(LayoutError::Compression)?;
             Ok(read_uncompressed(&body)?)
         }
-        Some((other, _)) => Err(StateError::Version(*other)),
-        None => Err(StateError::Version(0)),
+        Some((other, _)) => Err(LayoutError::Version(*other)),
+        None => Err(LayoutError::Version(0)),
     }
 }
 

@@ -14,6 +14,7 @@ mod golden_tests;
 mod transport;
 mod verified;
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
@@ -22,6 +23,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
+use callring_proto::base::app_version::AppVersion;
 use callring_proto::base::cdr::CdrSink;
 use callring_proto::base::ids::{Incarnation, MemberId, NodeId};
 use callring_proto::base::peer::PeerReportMap;
@@ -398,6 +400,10 @@ fn encode_metadata(meta: &Metadata) -> Vec<(String, String)> {
         let names: Vec<&str> = sinks.iter().map(|sink| sink.name()).collect();
         ("cdr_sinks", names.join(" "))
     });
+    let apps = meta.apps.as_ref().map(|apps| {
+        let versions = BTreeMap::from_iter(apps.iter().map(|app| (&*app.name, app.version)));
+        ("apps", serde_json::json!(versions).to_string())
+    });
 
     [
         ("zone", meta.zone.to_string()),
@@ -421,6 +427,7 @@ fn encode_metadata(meta: &Metadata) -> Vec<(String, String)> {
     ]
     .into_iter()
     .chain(cdr_sinks)
+    .chain(apps)
     .map(|(key, value)| (key.to_owned(), value))
     .collect()
 }
@@ -440,6 +447,14 @@ fn decode_metadata<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Option<Metadata
     let cdr_sinks = get("cdr_sinks").map(|names| {
         let is_named = |sink: &CdrSink| names.split(' ').any(|name| name == sink.name());
         CdrSink::ALL.into_iter().filter(is_named).collect()
+    });
+    let apps = get("apps").and_then(|json| {
+        let versions: BTreeMap<String, u16> = serde_json::from_str(json).ok()?;
+        let apps = versions.iter();
+        Some(
+            apps.map(|(name, version)| AppVersion::new(name, *version))
+                .collect(),
+        )
     });
 
     Some(Metadata {
@@ -474,13 +489,12 @@ fn decode_metadata<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Option<Metadata
         },
         shared_ips: shared_ips.into_iter().take(LISTED_MAX).collect(),
         cdr_sinks,
+        apps,
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use super::*;
 
     fn round_trip(
@@ -516,6 +530,7 @@ mod tests {
                 is_held: true,
             }],
             cdr_sinks: Some(vec![CdrSink::Url]),
+            apps: Some(vec![AppVersion::new("a b", 2), AppVersion::new("b2bua", 5)]),
         };
         assert_eq!(round_trip(&meta, |_| ()), Some(meta.clone()));
         let strange = round_trip(&meta, |keys| {
@@ -530,6 +545,10 @@ mod tests {
             keys.remove(COMPLETE_KEY);
         });
         assert_eq!(half, None);
+        let released = round_trip(&meta, |keys| {
+            keys.remove("apps");
+        });
+        assert_eq!(released.unwrap().apps, None);
     }
 
     #[test]

@@ -210,6 +210,7 @@ pub(crate) fn own_metadata(
         recovery: recovery.map(Recovery::first_state).unwrap_or_default(),
         shared_ips: shared_ips::of_listeners(&config.sip),
         cdr_sinks: Some(config.apps.cdr_sinks().to_vec()),
+        apps: Some(config.apps.versions()),
     }
 }
 

@@ -192,6 +192,13 @@ impl NodeRuntime {
     /// returns them as an error.
     async fn on_drain_timeout(&self, remaining: RemainingCalls) -> Result<(), DrainTimeout> {
         if self.fallback() == Fallback::KeepInStore || !self.is_alone() {
+            if let calls @ 1.. = self.sum_over_shards(|summary| summary.without_reader).await {
+                tracing::warn!(
+                    calls,
+                    "no other member can read these calls; if this node stops and does not return \
+                     within seconds, they are hung up"
+                );
+            }
             return Err(remaining.into_timeout());
         }
 

@@ -139,6 +139,7 @@ impl NodeRuntime {
 
     pub(crate) async fn reload_apps(&self, apps: Apps, config_hash: u64) {
         let cdr_sinks = apps.cdr_sinks().to_vec();
+        let versions = apps.versions();
         let apps = Box::new(apps.with_node_defaults());
         self.broadcast_and_wait(|done| LocalInput::ReloadApps(apps.clone(), done))
             .await;
@@ -146,6 +147,7 @@ impl NodeRuntime {
         let update = Command::UpdateMetadata(Box::new(move |meta| {
             meta.config_hash = config_hash;
             meta.cdr_sinks = Some(cdr_sinks);
+            meta.apps = Some(versions);
         }));
         let _ = self.commands.send(update).await;
     }
