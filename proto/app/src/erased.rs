@@ -19,7 +19,10 @@ use crate::{application::App, event::Event};
 #[derive(Debug, thiserror::Error)]
 pub enum AppStateError {
     /// The bytes do not match the layout of their version.
-    #[error("the state does not match its version; was STATE_VERSION not increased? ({0})")]
+    #[error(
+        "cannot decode the application's state, which has changed without a new STATE_VERSION or \
+         has a type that postcard does not support: {0}"
+    )]
     Body(#[from] postcard::Error),
     /// The state's version is newer than this build's.
     #[error("the state has version {found}, but this build has version {known}")]
@@ -251,7 +254,7 @@ mod tests {
         assert_eq!(read(2, &before), r#"(7, "from 2")"#);
         assert!(read(1, &before).contains("does not convert version 1"));
         assert!(read(4, &own).contains("has version 4, but this build has version 3"));
-        assert!(read(3, &[0xff]).contains("does not match its version"));
+        assert!(read(3, &[0xff]).contains("without a new STATE_VERSION"));
         assert!(read(0, &before).contains("panicked"));
     }
 }

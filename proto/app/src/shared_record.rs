@@ -177,9 +177,9 @@ impl<S> SharedName<'_, '_, S> {
         self.change(id, Precondition::At(seen), Some(value.into()), lasts);
     }
 
-    /// Takes a lock: writes the value if the record has none, and keeps it until the call ends, in
-    /// whatever way. [`SharedRecord::written`] shows whether the call has got the lock. After an
-    /// error it has not.
+    /// Takes a lock: writes the value if the record has none, and keeps it until the call has ended
+    /// and its tasks have finished. [`SharedRecord::written`] shows whether the call has got the
+    /// lock. After an error it has not.
     ///
     /// The lock keeps its `id` and counts as one of the call's tasks. [`Call::cancel_task`] or
     /// another task with that `id` releases it early. It does not keep a lingering call alive.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use callring_proto::app::shared_record::{LOCK_LEASE, LOCK_RENEWAL};
-use callring_proto::app::{App, Apps, Call, Event, Reply};
+use callring_proto::app::{App, Apps, Call, Event, Reply, Task};
 use callring_proto::cluster::policy::Replication;
 use callring_proto::sip::sdp::Media;
 use callring_testkit::{MS, SECOND, World};
@@ -35,6 +35,7 @@ impl<const LINGERS: bool> App for Room<LINGERS> {
             },
             Event::Signal(body) => match &*body {
                 b"unlock" => call.cancel_task(ROOM),
+                b"charge" => call.run_task(2, Task::new("charge", "")),
                 b"overwrite" => call.shared("room").put(2, "other", HOUR),
                 b"remove" => call.shared("room").remove(2),
                 _ => panic!("as requested"),
@@ -107,6 +108,34 @@ fn lock_outlasts_its_lease_and_its_owner_and_ends_with_the_call() {
         world.advance(100 * MS);
         assert_eq!(world.owners(), [0; 0]);
         assert!(can_enter(&mut world, 2));
+    }
+}
+
+#[test]
+fn lock_of_an_ended_call_is_held_until_its_task_has_finished() {
+    for succeeds in [true, false] {
+        let mut world = cluster();
+        let tag = world.establish("");
+        world.signal(0, "charge");
+        world.advance(100 * MS);
+        world.send(0, "BYE", "c", 2, "b", &tag);
+        world.advance(SECOND);
+        crash(&mut world, 0);
+        world.advance(LOCK_LEASE + SECOND);
+        assert!(!can_enter(&mut world, 1));
+
+        if succeeds {
+            world.tasks.clear();
+            while world.tasks.is_empty() {
+                world.advance(SECOND);
+            }
+            let retry = world.tasks.remove(0);
+            world.task_done(&retry, Ok("".into()));
+            world.advance(100 * MS);
+        } else {
+            world.advance(300 * SECOND);
+        }
+        assert!(can_enter(&mut world, 1));
     }
 }
 

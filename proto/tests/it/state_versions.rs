@@ -400,12 +400,14 @@ fn every_leg_of_an_unreadable_call_is_ended() {
         cluster.run(SECOND);
         cluster.world.crash(0);
         let before = cluster.world.sent.len();
-        cluster.run(READER_WAIT + 300 * MS);
-        cluster.run(400 * MS);
+        cluster.run(READER_WAIT + SECOND);
 
-        let mut sent = cluster.world.labels().split_off(before);
+        let sent = cluster.world.sent[before..].iter();
+        let mut sent = Vec::from_iter(sent.map(|sent| (sent.label(), sent.to)));
         sent.sort_unstable();
-        assert_eq!(sent.join(", "), expected);
+        sent.dedup(); // Nobody responds, so the node retransmits.
+        let labels = Vec::from_iter(sent.into_iter().map(|(label, _)| label));
+        assert_eq!(labels.join(", "), expected);
         let reasons = Vec::from_iter(cluster.cdrs.iter().map(|cdr| cdr.outcome.reason));
         assert_eq!(reasons, [Reason::UnreadableState]);
     }

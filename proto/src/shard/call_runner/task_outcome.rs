@@ -58,6 +58,7 @@ impl CallRunner<'_> {
     /// Writes the record, so that a successor does not run the removed task again.
     fn note_task_removed(&mut self, now: Instant) {
         if self.call.tasks.is_closed() && self.call.sip.ended().is_some() {
+            self.call.close(); // The locks may have waited for this task.
             self.write_record(now);
         } else {
             self.note_app_change(now);

@@ -252,7 +252,8 @@ impl Tasks {
         self.rejected.clear();
     }
 
-    /// Notes that the application receives no further outcome, and releases its locks.
+    /// Notes that the application receives no further outcome. Its locks are released once its
+    /// other final tasks have finished, because those may change what a lock protects.
     pub(crate) fn close(&mut self) {
         let was_closed = std::mem::replace(&mut self.is_closed, true);
         for pending in &mut self.open {
@@ -263,7 +264,12 @@ impl Tasks {
             if is_of_last_event && !pending.task.is_best_effort && pending.lock.is_none() {
                 pending.number = FINAL_NUMBERS + u32::from(pending.id);
             }
-            pending.release_lock(&mut self.next);
+        }
+
+        if self.final_tasks().all(|pending| pending.lock.is_some()) {
+            for pending in &mut self.open {
+                pending.release_lock(&mut self.next);
+            }
         }
     }
 
