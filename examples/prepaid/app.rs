@@ -66,7 +66,7 @@ impl Hooks for Prepaid {
                 Ok(lock) if lock.written => {
                     let url = format!("{}/credit", self.billing_url);
                     let query = json!({ "account": call.state.account });
-                    call.run_task(CREDIT, Task::post(&url, &query));
+                    call.run_task(CREDIT, Task::post(&url, &query).best_effort());
                 }
                 Ok(_) => call.reject(Reply::new(486)),
                 Err(_) => call.reject(Reply::new(503)),

@@ -45,6 +45,8 @@ fn add_outcomes(sum: &mut OutcomeSummary, part: &OutcomeSummary) {
     add_labelled(&mut sum.redials, &part.redials);
     add_labelled(&mut sum.calls_ended, &part.calls_ended);
     add_labelled(&mut sum.requests_rejected, &part.requests_rejected);
+    sum.tasks_retrying += part.tasks_retrying;
+    sum.final_tasks_uncovered += part.final_tasks_uncovered;
 
     for sink in &part.cdr_sinks {
         let same_sink = sum

@@ -158,6 +158,8 @@ fn render_calls(text: &mut MetricsWriter, summary: &Summary) {
     text.single("calls_in_setup", help, summary.in_setup);
     let help = "Answered calls without an up-to-date replica on another live member.";
     text.single("calls_uncovered", help, summary.uncovered);
+    let help = "Tasks of ended calls that have failed, and are retried.";
+    text.single("tasks_retrying", help, summary.outcomes.tasks_retrying);
 
     let help = "Outgoing messages and tasks that are waiting for replication.";
     text.single("outputs_held", help, summary.held);

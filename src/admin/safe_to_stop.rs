@@ -2,9 +2,9 @@
 //! that another member could hold.
 //!
 //! A record is *uncovered* if no other live member has its latest state. An uncovered answered call
-//! always makes stopping unsafe, and so does one that no other member can read. Uncovered
-//! registrations and shared records do so only if they can still get a replica. Other losses, such
-//! as calls in setup, are only listed as notes.
+//! always makes stopping unsafe. So does one that no other member can read, and an ended call whose
+//! tasks would be lost. Uncovered registrations and shared records do so only if they can still get
+//! a replica. Other losses, such as calls in setup, are only listed as notes.
 
 use super::diagnosis::pluralize;
 
@@ -27,6 +27,8 @@ pub(crate) struct StateAtRisk {
     pub(crate) uncovered: u64,
     /// Answered calls whose state no other live member can read.
     pub(crate) without_reader: u64,
+    /// Ended calls with unfinished tasks that no other member would run.
+    pub(crate) final_tasks_uncovered: u64,
     /// Users whose latest bindings no other live member has.
     pub(crate) users_uncovered: u64,
     /// Shared records whose latest state no other live member has.
@@ -76,8 +78,14 @@ impl StateAtRisk {
         if self.without_reader > 0 {
             let calls = pluralize(self.without_reader, "call", "calls");
             return Some(format!(
-                "{calls} would be hung up: no other live member has the application in that state \
-                 version; see `callring members`"
+                "{calls} would be hung up: no other live member can read the application's state; \
+                 see `callring status`"
+            ));
+        }
+        if self.final_tasks_uncovered > 0 && !self.is_stored() {
+            let calls = pluralize(self.final_tasks_uncovered, "ended call", "ended calls");
+            return Some(format!(
+                "the unfinished tasks of {calls} would be lost: no other member would run them"
             ));
         }
 
@@ -129,8 +137,7 @@ impl StateAtRisk {
             notes.push(format!("{calls} in setup would be dropped"));
         }
 
-        let is_stored = self.has_store && !self.store_failing;
-        if self.can_replicate || is_stored {
+        if self.can_replicate || self.is_stored() {
             return notes;
         }
 
@@ -144,6 +151,10 @@ impl StateAtRisk {
             notes.push(format!("{} would be lost", self.uncovered_records()));
         }
         notes
+    }
+
+    fn is_stored(&self) -> bool {
+        self.has_store && !self.store_failing
     }
 
     fn uncovered_users(&self) -> String {
@@ -233,6 +244,10 @@ mod tests {
         check(|it| (it.uncovered, it.others) = (3, 0), false, text);
         let text = "2 calls would be hung up";
         check(|it| it.without_reader = 2, false, text);
+        let text = "the unfinished tasks of 5 ended calls would be lost";
+        check(|it| it.final_tasks_uncovered = 5, false, text);
+        let stored = |it: &mut StateAtRisk| (it.final_tasks_uncovered, it.has_store) = (5, true);
+        check(stored, true, "all 5 answered calls have");
         let text = "this node is cut off";
         check(|it| (it.uncovered, it.is_cut_off) = (3, true), false, text);
         let alone = |it: &mut StateAtRisk| (it.uncovered, it.others, it.clustered) = (3, 0, false);

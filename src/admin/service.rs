@@ -621,6 +621,7 @@ impl AdminHandler {
             in_setup: own.summary.in_setup,
             uncovered: own.summary.uncovered,
             without_reader: own.summary.without_reader,
+            final_tasks_uncovered: own.summary.outcomes.final_tasks_uncovered,
             users_uncovered: own.summary.registrations_uncovered,
             shared_uncovered: own.summary.shared_uncovered,
             can_replicate: has_successor,

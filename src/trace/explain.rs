@@ -110,6 +110,7 @@ fn describe_step(step: &Step) -> String {
         Step::Note { text } => format!("{text}."),
         Step::Rejected(request) => format!("rejected a request: {}.", request.text),
         Step::Dialled { call_ids: [_, new] } => format!("started a leg with Call-ID {new}."),
+        Step::AppFault { app, error } => format!("reported a fault of {app}: {error}."),
         Step::TaskAbandoned { function, error } => format!("gave up the task {function}: {error}."),
         Step::Warning { text } => format!("logged a warning: {text}."),
         Step::InvalidResponse { error } => format!("received an invalid response: {error}."),

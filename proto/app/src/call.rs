@@ -98,6 +98,9 @@ pub enum Command {
     InvalidResponse(String),
     /// Adds a problem that the application has logged to `callring why`.
     Warning(String),
+    /// Ends the call because user code has panicked. The application has caught the panic, and
+    /// still receives the remaining events.
+    Panicked,
     /// Reports the stage that a *redial* has reached. A redial replaces an outgoing leg whose
     /// server was lost. The number counts the call's redials.
     Redial(u8, RedialStage),
@@ -486,7 +489,7 @@ impl<'a, S> Call<'a, S> {
     ///
     /// A task outlives its call, and so does one that the last event starts. The application then
     /// receives no outcome. Instead, callring retries a task that fails, for 15 attempts in about
-    /// five minutes, and then reports it as a service error. [`Task::best_effort`] turns that off.
+    /// an hour, and then reports it as a service error. [`Task::best_effort`] turns that off.
     pub fn run_task(&mut self, id: TaskId, task: Task) {
         self.push_command(Command::RunTask(id, task));
     }

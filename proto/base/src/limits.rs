@@ -100,8 +100,11 @@ pub const TASK_BYTES_MAX: usize = 16 * 1_024;
 pub const STATE_TASK_BYTES_MAX: usize = 64 * 1_024;
 
 /// The maximum number of runs of a task by one owner after its call has ended. With the pauses
-/// between them, they take five minutes. The task is then given up and reported.
-pub const FINAL_TASK_ATTEMPTS_MAX: u32 = 15;
+/// between them, they take an hour. The task is then given up and reported.
+pub const FINAL_TASK_ATTEMPTS_MAX: u32 = 125;
+/// The number of those runs, in five minutes, for which a task of the last event keeps its call's
+/// locks from being released.
+pub const LOCKED_ATTEMPTS_MAX: u32 = 15;
 /// The pause before the first retry of such a task. It doubles with each further failure.
 pub const TASK_RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
 /// The longest pause before a retry.

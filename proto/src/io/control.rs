@@ -420,6 +420,8 @@ pub struct OutcomeSummary {
     pub requests_rejected: Vec<(String, u64)>,
     /// The configured CDR sinks.
     pub cdr_sinks: Vec<CdrSinkSummary>,
+    /// Gauge: tasks of ended calls that have failed, and are retried.
+    pub tasks_retrying: u64,
     /// Gauge: ended calls with unfinished tasks that no other member would run if this one stopped.
     /// Only the node itself reads it.
     #[serde(skip)]

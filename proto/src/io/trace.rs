@@ -134,6 +134,14 @@ pub enum Step {
         /// What has happened, and why.
         text: String,
     },
+    /// The call's application has panicked, or has an invalid state. This is emitted even without
+    /// tracing. The runtime reports it as a service error, and does not add it to the trace.
+    AppFault {
+        /// The name of the application.
+        app: String,
+        /// What has happened.
+        error: String,
+    },
     /// A task has failed for good, and its call's application does not learn of that. This is
     /// emitted even without tracing. The runtime reports it as a service error, and does not add it
     /// to the trace.

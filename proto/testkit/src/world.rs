@@ -16,7 +16,7 @@ use callring_proto::base::task::{TaskOutcome, TaskRun};
 use callring_proto::base::time::Instant;
 use callring_proto::cluster::view::{MemberInfo, MemberState, View};
 use callring_proto::io::{
-    CallEnd, ControlRequest, ControlResponse, FlowEnd, Input, Output, Summary,
+    CallEnd, ControlRequest, ControlResponse, FlowEnd, Input, Output, Step, Summary,
 };
 use callring_proto::shard::{Shard, ShardConfig};
 use callring_proto::sip::Message;
@@ -141,6 +141,8 @@ pub struct World {
     /// The size of all frames sent so far.
     pub frame_bytes: usize,
     pub ended: Vec<CallEnd>,
+    /// The problems that calls have reported, with their nodes.
+    pub problems: Vec<(usize, String)>,
     /// The started tasks, with their nodes.
     pub tasks: Vec<(usize, TaskRun)>,
     /// The latest peer reports that each node has published.
@@ -187,6 +189,7 @@ impl World {
             most_frames: 0,
             frame_bytes: 0,
             ended: Vec::new(),
+            problems: Vec::new(),
             tasks: Vec::new(),
             peer_reports: BTreeMap::new(),
         }
@@ -255,7 +258,16 @@ impl World {
                     self.deliver_at(at, to, input);
                 }
             }
-            Output::Step(..) => {}
+            Output::Step(_, step) => match *step {
+                Step::Warning { text } | Step::AppFault { error: text, .. } => {
+                    self.problems.push((node, text));
+                }
+                Step::TaskAbandoned { function, error } => {
+                    let text = format!("the task {function} is given up: {error}");
+                    self.problems.push((node, text));
+                }
+                _ => {}
+            },
             Output::CallEnded(end) => self.ended.push(*end),
             Output::Task(run) => self.tasks.push((node, run)),
             Output::Peers(reports) => drop(self.peer_reports.insert(node, reports)),

@@ -223,7 +223,7 @@ fn task_that_runs_when_the_call_ends_is_kept_unless_it_is_best_effort() {
 }
 
 #[test]
-fn failing_charge_is_retried_for_five_minutes_and_then_reported() {
+fn failing_charge_is_retried_for_an_hour_and_then_reported() {
     let (mut world, tag) = answered(&Billing::default());
     world.send(0, "BYE", "c", 2, "b", &tag);
     let ended_at = world.now;
@@ -234,7 +234,7 @@ fn failing_charge_is_retried_for_five_minutes_and_then_reported() {
     }
 
     let (_, run) = next_run(&mut world, CHARGE_URL, attempts - 1);
-    assert_eq!(world.now.since(ended_at).as_secs() / 10, 30);
+    assert_eq!(world.now.since(ended_at).as_secs() / 60, 60);
     let (key, number, epoch) = (run.key, run.number, run.epoch);
     let done = Input::TaskDone {
         key,

@@ -12,7 +12,10 @@ const ROOM: u16 = 1;
 const HOUR: Duration = Duration::from_secs(3_600);
 
 /// Answers a call that gets the lock, and rejects any other with 486.
-struct Room<const LINGERS: bool>;
+#[derive(Default)]
+struct Room<const LINGERS: bool> {
+    charges: bool,
+}
 
 impl<const LINGERS: bool> App for Room<LINGERS> {
     type State = ();
@@ -33,9 +36,10 @@ impl<const LINGERS: bool> App for Room<LINGERS> {
                 (Some((id, _)), Err(_)) => call.respond(id, Reply::new(503)),
                 (None, _) => call.hang_up(),
             },
+            Event::Ended { .. } if self.charges => call.run_task(2, Task::new("charge", "")),
             Event::Signal(body) => match &*body {
                 b"unlock" => call.cancel_task(ROOM),
-                b"charge" => call.run_task(2, Task::new("charge", "")),
+                b"look up" => call.run_task(2, Task::new("lookup", "")),
                 b"overwrite" => call.shared("room").put(2, "other", HOUR),
                 b"remove" => call.shared("room").remove(2),
                 _ => panic!("as requested"),
@@ -57,7 +61,7 @@ fn cluster_of(app: impl App, count: usize, copies: usize) -> World {
 }
 
 fn cluster() -> World {
-    cluster_of(Room::<false>, 3, 3)
+    cluster_of(Room::<false>::default(), 3, 3)
 }
 
 /// Returns whether a new call at `node` gets the lock. If so, that call keeps it.
@@ -95,7 +99,7 @@ fn crash(world: &mut World, node: usize) {
 
 #[test]
 fn lock_outlasts_its_lease_and_its_owner_and_ends_with_the_call() {
-    for mut world in [cluster(), cluster_of(Room::<true>, 3, 3)] {
+    for mut world in [cluster(), cluster_of(Room::<true>::default(), 3, 3)] {
         let tag = world.establish("");
         world.advance(LOCK_LEASE + SECOND);
         assert!(!can_enter(&mut world, 1));
@@ -114,10 +118,8 @@ fn lock_outlasts_its_lease_and_its_owner_and_ends_with_the_call() {
 #[test]
 fn lock_of_an_ended_call_is_held_until_its_task_has_finished() {
     for succeeds in [true, false] {
-        let mut world = cluster();
+        let mut world = cluster_of(Room::<false> { charges: true }, 3, 3);
         let tag = world.establish("");
-        world.signal(0, "charge");
-        world.advance(100 * MS);
         world.send(0, "BYE", "c", 2, "b", &tag);
         world.advance(SECOND);
         crash(&mut world, 0);
@@ -125,11 +127,13 @@ fn lock_of_an_ended_call_is_held_until_its_task_has_finished() {
         assert!(!can_enter(&mut world, 1));
 
         if succeeds {
-            world.tasks.clear();
-            while world.tasks.is_empty() {
+            let key = std::mem::take(&mut world.tasks)[0].1.key;
+            let retry = loop {
                 world.advance(SECOND);
-            }
-            let retry = world.tasks.remove(0);
+                if let Some(retry) = world.tasks.drain(..).find(|(_, run)| run.key == key) {
+                    break retry;
+                }
+            };
             world.task_done(&retry, Ok("".into()));
             world.advance(100 * MS);
         } else {
@@ -137,6 +141,19 @@ fn lock_of_an_ended_call_is_held_until_its_task_has_finished() {
         }
         assert!(can_enter(&mut world, 1));
     }
+}
+
+#[test]
+fn lock_waits_for_only_one_run_of_a_task_from_before_the_end() {
+    let mut world = cluster();
+    let tag = world.establish("");
+    world.signal(0, "look up");
+    world.send(0, "BYE", "c", 2, "b", &tag);
+    world.advance(SECOND);
+    assert!(!can_enter(&mut world, 1));
+
+    world.advance(6 * SECOND);
+    assert!(can_enter(&mut world, 1));
 }
 
 #[test]
@@ -190,7 +207,7 @@ fn death_of_the_owner_at_every_step_of_the_acquisition_leaves_no_lock() {
 #[test]
 fn release_that_a_successor_repeats_spares_the_next_holder() {
     for step in 0..10 {
-        let mut world = cluster_of(Room::<false>, 4, 3);
+        let mut world = cluster_of(Room::<false>::default(), 4, 3);
         let tag = world.establish("");
         world.send(0, "BYE", "c", 2, "b", &tag);
         world.advance(step * MS);
@@ -209,7 +226,7 @@ fn release_that_a_successor_repeats_spares_the_next_holder() {
 #[test]
 fn panic_and_cancel_task_release_the_lock() {
     for body in ["panic", "unlock"] {
-        for mut world in [cluster(), cluster_of(Room::<true>, 3, 3)] {
+        for mut world in [cluster(), cluster_of(Room::<true>::default(), 3, 3)] {
             world.establish("");
             world.signal(0, body);
             let is_hung_up = world.advance(100 * MS).contains("BYE");
@@ -223,7 +240,7 @@ fn panic_and_cancel_task_release_the_lock() {
 fn lock_of_a_call_that_is_lost_with_all_its_copies_expires() {
     let mut blocked = 0;
     for owner in 0..2 {
-        let mut world = cluster_of(Room::<false>, 3, 1);
+        let mut world = cluster_of(Room::<false>::default(), 3, 1);
         assert!(can_enter(&mut world, owner));
         crash(&mut world, owner);
         world.advance(15 * SECOND);

@@ -408,6 +408,8 @@ fn every_leg_of_an_unreadable_call_is_ended() {
         sent.dedup(); // Nobody responds, so the node retransmits.
         let labels = Vec::from_iter(sent.into_iter().map(|(label, _)| label));
         assert_eq!(labels.join(", "), expected);
+
+        cluster.run(40 * SECOND); // The CDR waits for the CANCEL to time out.
         let reasons = Vec::from_iter(cluster.cdrs.iter().map(|cdr| cdr.outcome.reason));
         assert_eq!(reasons, [Reason::UnreadableState]);
     }

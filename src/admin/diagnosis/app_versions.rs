@@ -12,8 +12,9 @@ pub(super) fn check_app_versions(observed: &Observations<'_>, report: &mut Repor
         if let calls @ 1.. = node.summary.without_reader {
             let calls = pluralize(calls, "call", "calls");
             let text = format!(
-                "{calls} on {name} cannot fail over, because no other member has the application \
-                 in that state version; upgrade another member before you stop {name}"
+                "{calls} on {name} cannot fail over, because no other member can read the \
+                 application's state; before you stop {name}, run its build on another member. If \
+                 the others have a newer build, check its STATE_VERSION and its upgrade function"
             );
             report.degraded("calls_without_reader", name, text);
         }

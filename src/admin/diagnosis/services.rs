@@ -19,6 +19,17 @@ fn verdict(service: &FailingService) -> Verdict {
 }
 
 pub(super) fn check_services(observed: &Observations<'_>, report: &mut Report) {
+    // The success of another call's request clears a service's error, but not this finding.
+    for (member, node) in observed.nodes {
+        if let tasks @ 1.. = node.summary.outcomes.tasks_retrying {
+            let tasks = pluralize(tasks, "task of an ended call", "tasks of ended calls");
+            let text = format!(
+                "{member} is retrying {tasks}, and gives up after an hour; its log has the errors"
+            );
+            report.degraded("tasks_retrying", member, text);
+        }
+    }
+
     // A CDR sink has its own finding, with the length of its queue.
     let is_listed = |service: &&FailingService| service.service != ServiceKind::Cdr.name();
 
@@ -48,6 +59,23 @@ pub(super) fn check_services(observed: &Observations<'_>, report: &mut Report) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::admin::summaries::NodeSummary;
+
+    #[test]
+    fn retried_task_degrades_the_verdict_while_its_service_works() {
+        let mut node = NodeSummary::default();
+        node.summary.outcomes.tasks_retrying = 3;
+        let observed = Observations {
+            nodes: &[("n1".to_owned(), &node)],
+            ..Observations::default()
+        };
+        let mut report = Report::default();
+        check_services(&observed, &mut report);
+
+        let finding = report.finish().remove(0);
+        assert_eq!(finding.verdict, Verdict::Degraded);
+        assert!(finding.advice.starts_with("n1 is retrying 3 tasks"));
+    }
 
     fn check(failing: &[(&str, u64, u64)]) -> Vec<(Verdict, String)> {
         let service = |&(service, errors, ago_s): &(&str, u64, u64)| FailingService {

@@ -56,6 +56,7 @@ fn labelled(pairs: &[(&str, u64)]) -> Vec<(String, u64)> {
 
 fn outcomes() -> OutcomeSummary {
     OutcomeSummary {
+        tasks_retrying: 94,
         final_tasks_uncovered: 0,
         redials: labelled(&[("connected", 3)]),
         calls_ended: labelled(&[("hangup caller", 92)]),

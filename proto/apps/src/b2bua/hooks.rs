@@ -71,8 +71,8 @@ pub trait Hooks: Send + Sync + 'static {
         let _ = (call, event);
     }
 
-    /// Called last for every call, whether or not it was answered. A task that it starts survives
-    /// the failure of the node.
+    /// Called last for every call whose state a node can read, whether or not it was answered, and
+    /// also after another hook has panicked. A task that it starts survives the node's failure.
     fn on_end(&self, call: &mut BridgedCall<'_, Self::State>) {
         let _ = call;
     }

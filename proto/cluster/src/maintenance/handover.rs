@@ -2,8 +2,8 @@
 //!
 //! A member becomes the owner only by a *claim*, which the others grant with a *promise*. The owner
 //! therefore merely asks one of the call's replicas, the *successor*, to claim, and then promises.
-//! If the request is ignored, or declined by a member that cannot read the call (rule 40), the owner
-//! keeps the call.
+//! If the request is ignored, or declined by a member that cannot read the call (rule 40), the
+//! owner keeps the call.
 
 use callring_base::ids::{CallId, MemberId};
 use callring_base::time::{Duration, Instant};

@@ -24,7 +24,7 @@ use callring_sip::locator::Sealer;
 use super::CallRunner;
 use super::dial::Resolution;
 use super::requests::DEFER_TIMEOUT;
-use crate::io::Step;
+use crate::io::{Output, Step};
 use crate::shard::call_state::InstantCount;
 use crate::shard::common::truncate_text;
 use crate::shard::registrar::{keep_best_binding_per_ua, request_bindings};
@@ -147,21 +147,26 @@ impl CallRunner<'_> {
     }
 
     fn on_panic(&mut self) {
+        self.hang_up_after_panic();
+        self.stop_app();
+    }
+
+    fn hang_up_after_panic(&mut self) {
         tracing::error!(
             key = ?self.key,
             "the application panicked; ending this call only"
         );
-        self.on_app_fault("app_panic");
+        self.hang_up_after_fault("app_panic");
     }
 
-    /// Ends the call after an application fault. Pending requests get a 500, and established legs
-    /// are hung up when the call is driven.
+    /// Ends the call after a fault, without a further event for its application.
     pub(super) fn on_app_fault(&mut self, reason: &'static str) {
-        self.cx.stats.rejected.count(reason);
+        self.hang_up_after_fault(reason);
+        self.stop_app();
+    }
 
+    fn stop_app(&mut self) {
         let call = &mut *self.call;
-        let outcome = Reason::ApplicationFailed.by(EndedBy::Callring);
-        call.accounting.note_cause(None, outcome);
         call.faulted = true;
         call.state = call.app.fresh(); // discard inconsistent or oversized state
         // A lingering application handles the failures of its tasks itself, so they are not retried
@@ -169,6 +174,21 @@ impl CallRunner<'_> {
         let lingers = call.lingering.is_some();
         call.tasks.discard(|task| lingers || task.of_state);
         call.close();
+    }
+
+    /// Reports an application fault. Pending requests get a 500, and established legs are hung up
+    /// when the call is driven.
+    fn hang_up_after_fault(&mut self, reason: &'static str) {
+        self.cx.stats.rejected.count(reason);
+        let step = Step::AppFault {
+            app: self.call.app.name().to_owned(),
+            error: format!("a call was ended with {reason}; the log has the details"),
+        };
+        self.cx.outbox.push(Output::Step(self.key, Box::new(step)));
+
+        let call = &mut *self.call;
+        let outcome = Reason::ApplicationFailed.by(EndedBy::Callring);
+        call.accounting.note_cause(None, outcome);
         call.deferred.clear();
 
         for leg in call.sip.legs_mut() {
@@ -227,6 +247,7 @@ impl CallRunner<'_> {
                 self.cx
                     .trace_step(self.key, Step::InvalidResponse { error });
             }
+            Command::Panicked => self.hang_up_after_panic(),
             Command::Warning(text) => self.cx.trace_warning(self.key, text),
             Command::StreamChanged(text) => self.cx.log_and_trace_stream_change(self.key, text),
             Command::Note(text) => self.cx.trace_note(self.key, text),

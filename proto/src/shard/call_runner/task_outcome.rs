@@ -52,11 +52,11 @@ impl CallRunner<'_> {
             _ if pending.task.is_best_effort => return,
             _ => {}
         }
-        self.note_task_removed(now);
+        self.note_tasks_changed(now);
     }
 
-    /// Writes the record, so that a successor does not run the removed task again.
-    fn note_task_removed(&mut self, now: Instant) {
+    /// Writes the record, so that a successor does not run a removed task again.
+    fn note_tasks_changed(&mut self, now: Instant) {
         if self.call.tasks.is_closed() && self.call.sip.ended().is_some() {
             self.call.close(); // The locks may have waited for this task.
             self.write_record(now);
@@ -80,14 +80,19 @@ impl CallRunner<'_> {
         let is_held_lock = pending.lock_phase() == Some(LockPhase::Renew);
         if is_held_lock || (has_attempts && room == RetryRoom::Available) {
             let at = now + backoff.min(TASK_RETRY_PAUSE_MAX);
-            return self.call.tasks.delay(pending, at);
+            let may_release = pending.lock.is_none() && self.call.tasks.has_lock();
+            self.call.tasks.delay(pending, at);
+            if may_release {
+                self.note_tasks_changed(now);
+            }
+            return;
         }
 
         let key = self.call.idempotency_key(self.key, &pending);
         let attempts = pending.failures;
         let error = format!("attempt {attempts} with the idempotency key {key} failed: {error}");
         self.report_abandoned(pending.task.name, error);
-        self.note_task_removed(now);
+        self.note_tasks_changed(now);
     }
 
     /// Starts the next write of a lock, and reports to the application that the lock is acquired,
@@ -129,6 +134,9 @@ impl CallRunner<'_> {
             error,
         } = rejected;
         if self.receives_outcomes() {
+            let text = format!("the task {function} could not start: {error}");
+            let step = Step::Warning { text };
+            self.cx.outbox.push(Output::Step(self.key, Box::new(step)));
             self.deliver_call_event(Event::of_task(id, &function, Err(error)), now);
         } else {
             self.report_abandoned(function, format!("it could not start: {error}"));

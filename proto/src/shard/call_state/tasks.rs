@@ -6,7 +6,7 @@
 //! again. That also holds after the call has ended, when its unfinished tasks are called *final*.
 
 use callring_app::shared_record::LockPhase;
-use callring_base::limits::{TASK_BYTES_MAX, TASKS_PER_CALL_MAX};
+use callring_base::limits::{LOCKED_ATTEMPTS_MAX, TASK_BYTES_MAX, TASKS_PER_CALL_MAX};
 use callring_base::task::{FINAL_NUMBERS, Task, TaskError, TaskId};
 use callring_base::time::{Duration, Instant};
 use callring_sip::effect::EndCause;
@@ -65,6 +65,16 @@ impl PendingTask {
     /// Returns whether the application of a live call receives every outcome of this task.
     pub(crate) fn is_awaited(&self) -> bool {
         matches!(self.lock_phase(), None | Some(LockPhase::Acquire))
+    }
+
+    /// Returns whether an ended call keeps its locks for this task, which may change what they
+    /// protect. One that has begun earlier is often a lookup, so it only gets its current run.
+    fn delays_release(&self) -> bool {
+        let attempts = match self.number >= FINAL_NUMBERS {
+            true => LOCKED_ATTEMPTS_MAX,
+            false => 1,
+        };
+        self.lock.is_none() && self.failures < attempts
     }
 
     /// If this task acquires or renews a lock, replaces it with one that releases the lock.
@@ -132,6 +142,12 @@ impl Tasks {
     /// Returns whether the application has yet to receive an outcome. A held lock does not count.
     pub(crate) fn is_any_awaited(&self) -> bool {
         self.open.iter().any(PendingTask::is_awaited) || !self.rejected.is_empty()
+    }
+
+    /// Returns whether the call holds a lock, or is acquiring one.
+    pub(crate) fn has_lock(&self) -> bool {
+        let mut phases = self.open.iter().filter_map(PendingTask::lock_phase);
+        phases.any(|phase| matches!(phase, LockPhase::Acquire | LockPhase::Renew))
     }
 
     /// Returns whether a task is about to run or is running.
@@ -229,9 +245,12 @@ impl Tasks {
         }
     }
 
-    /// Cancels the tasks whose payload only the application can build.
-    pub(crate) fn cancel_those_of_state(&mut self) {
+    /// Cancels the tasks whose payload only the application can build. Returns whether there were
+    /// any.
+    pub(crate) fn cancel_those_of_state(&mut self) -> bool {
+        let count = self.open.len();
         self.open.retain(|pending| !pending.task.of_state);
+        self.open.len() < count
     }
 
     /// Fails a task that cannot start.
@@ -252,8 +271,8 @@ impl Tasks {
         self.rejected.clear();
     }
 
-    /// Notes that the application receives no further outcome. Its locks are released once its
-    /// other final tasks have finished, because those may change what a lock protects.
+    /// Notes that the application receives no further outcome. Its locks are released once no task
+    /// delays that.
     pub(crate) fn close(&mut self) {
         let was_closed = std::mem::replace(&mut self.is_closed, true);
         for pending in &mut self.open {
@@ -266,7 +285,7 @@ impl Tasks {
             }
         }
 
-        if self.final_tasks().all(|pending| pending.lock.is_some()) {
+        if !self.final_tasks().any(PendingTask::delays_release) {
             for pending in &mut self.open {
                 pending.release_lock(&mut self.next);
             }

@@ -50,6 +50,15 @@ impl CallsHandler<'_> {
     }
 }
 
+/// Counts the final tasks that have failed.
+pub(crate) fn retrying(calls: &CallTable) -> u64 {
+    let kept = calls.with_final_tasks.iter();
+    let tasks = kept
+        .filter_map(|key| calls.get(*key))
+        .flat_map(|call| call.tasks.final_tasks());
+    tasks.filter(|pending| pending.failures > 0).count() as u64
+}
+
 /// Returns the ended calls whose final tasks no other member would run if this one stopped.
 pub(crate) fn uncovered(calls: &CallTable, cx: &ShardContext) -> impl Iterator<Item = CallId> {
     calls.with_final_tasks.iter().copied().filter(|key| {

@@ -111,14 +111,18 @@ impl CallsHandler<'_> {
             // A reload has added the application meanwhile.
             Ok(call) => self.continue_call(record, call, takeover, now),
             Err(StateError::App(unreadable)) => {
-                self.report_unreadable(record, unreadable.to_string(), now);
-
+                let problem = unreadable.to_string();
                 let mut call = unreadable.call;
                 call.timers.clear();
-                call.tasks.cancel_those_of_state();
+
+                // An ended call loses nothing if its tasks have their payloads in the record.
+                let has_cancelled = call.tasks.cancel_those_of_state();
+                if has_cancelled || !record.has_ended() {
+                    self.report_unreadable(record, problem, now);
+                }
                 self.continue_call(record, call, takeover, now);
             }
-            // No leg is known, so the endpoints learn of the end from the 481 to their next request.
+            // No leg is known, so the endpoints only learn of the end from a 481.
             Err(error) => {
                 let problem = match OriginateRequest::read(&record.bare_state()) {
                     Some(request) => format!("application {} cannot start it", request.app),

@@ -177,6 +177,7 @@ impl Shard {
                         connections,
                         now,
                     );
+                    summary.outcomes.tasks_retrying = final_tasks::retrying(&self.calls);
                     summary.outcomes.final_tasks_uncovered =
                         final_tasks::uncovered(&self.calls, &self.cx).count() as u64;
                     summary.subscriptions = self.subscriptions.len() as u64;

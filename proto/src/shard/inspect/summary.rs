@@ -73,6 +73,7 @@ pub(crate) fn summary(
             requests_rejected: cx.stats.rejected_requests.list(),
             redials: cx.stats.redials.list(),
             cdr_sinks: cdrs.summaries(cx),
+            tasks_retrying: 0,
             final_tasks_uncovered: 0,
         },
         auth: cx.stats.auth.list(),

@@ -228,7 +228,10 @@ impl Cluster {
             let state = shard.app_state(key).map_err(|error| error.to_string())?;
             match state.downcast() {
                 Ok(state) => Ok(*state),
-                Err(_) => Err(format!("the call's state is not a {}", type_name::<S>())),
+                Err(_) => Err(format!(
+                    "the call's state is not a {}; that of a B2BUA with hooks is a HookedState<_>",
+                    type_name::<S>()
+                )),
             }
         })
     }

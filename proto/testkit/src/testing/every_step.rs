@@ -18,7 +18,8 @@ use super::{Cluster, Setup};
 ///
 /// The same scenario must pass in every run, so it has to allow for what a takeover may change:
 ///
-/// - Time. A lost message is retransmitted, which delays the scenario by up to a second.
+/// - Time. A lost message is retransmitted, which delays the scenario by up to a second. If the
+///   owner dies as it acknowledges a rejected INVITE, that leg only ends at its timeout of 32 s.
 /// - The number of a task's [runs](super::StartedTask::runs), and the call's owner.
 /// - A signal, or a request to an endpoint, may arrive twice.
 /// - A call that has no replica yet starts again from the retransmitted INVITE, with a new key.

@@ -207,11 +207,15 @@ impl Simulation {
 impl Simulation {
     /// Kills a node and schedules its replacement. No other node may be down.
     pub(super) fn kill(&mut self, node: usize) {
+        self.replace(node, "is killed");
+    }
+
+    fn replace(&mut self, node: usize, fate: &str) {
         if let Err(failure) = self.nodes.check(node) {
             self.fail(failure);
         }
 
-        self.log(format!("node {node} is killed"));
+        self.log(format!("node {node} {fate}"));
         self.nodes.kill(node);
         self.services.abandon(node);
         self.kills += 1;
@@ -234,14 +238,20 @@ impl Simulation {
         self.observe(node, None);
 
         let what = format!("node {node} to hand its calls over");
-        self.wait_for(&what, |simulation| {
+        let outcome = self.wait_for(&what, |simulation| {
             let mut calls = simulation.nodes.owned_calls(node);
             calls.all(|(_, status)| status.ended).then_some(())
-        })?;
+        });
+        if outcome.is_err() && self.nodes.world.summary(node).without_reader > 0 {
+            return Err(format!(
+                "no other node can read the calls of node {node}; check STATE_VERSION and `upgrade`"
+            ));
+        }
+        outcome?;
         self.settle();
 
         self.is_draining = false;
-        self.kill(node);
+        self.replace(node, "stops");
         Ok(())
     }
 
@@ -418,8 +428,16 @@ impl Simulation {
             let task = services::describe(&run);
             self.log(format!("node {node} starts {task}"));
             events.push(format!("started {task}"));
+            if let Some(request) = run.http_request()
+                && !matches!(request.url.split_once("://"), Some(("http" | "https", _)))
+            {
+                self.fail(format!("the URL of {task} lacks http:// or https://"));
+            }
             let call = self.nodes.shard(node).record_status(run.key);
             self.services.start(node, run, call.as_ref());
+        }
+        for (node, problem) in std::mem::take(&mut self.nodes.world.problems) {
+            self.log(format!("node {node} reports: {problem}"));
         }
         if let Some(response) = self.nodes.world.answers.pop_front() {
             self.control_response = Some(response);

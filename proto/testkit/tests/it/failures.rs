@@ -2,7 +2,7 @@
 
 use std::sync::Mutex;
 
-use callring_proto::app::{App, Call, Event};
+use callring_proto::app::{App, Call, Event, Task};
 use callring_testkit::testing::{Cluster, Invite, kill_owner_at_every_step};
 
 use crate::apps::{Handler, URI, accept, digits};
@@ -105,4 +105,23 @@ fn state_that_cannot_be_deserialised_fails_the_test() {
 
     let failure = failure_of(|| Cluster::start(app).call(URI));
     assert_has(&failure, &["cannot decode the application's state"]);
+}
+
+#[test]
+fn task_that_cannot_start_is_explained() {
+    let bad_header = || {
+        Handler::<()>(|call, event| {
+            if let Event::Request { .. } = event {
+                call.run_task(1, Task::get("http://billing/").header("X-Key", "k\n"));
+            }
+        })
+    };
+    let cluster = Cluster::start(bad_header);
+    cluster.call(URI);
+    let failure = failure_of(|| cluster.expect_task("billing"));
+    assert_has(&failure, &["could not start", "not printable ASCII"]);
+
+    let bad_url = || Handler::<()>(|call, _| call.run_task(1, Task::get("billing/credit")));
+    let failure = failure_of(|| Cluster::start(bad_url).call(URI));
+    assert_has(&failure, &["lacks http://"]);
 }

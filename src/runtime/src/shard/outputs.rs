@@ -85,6 +85,9 @@ impl<M: ShardMachine> ShardLoop<M> {
                     self.tasks.errors().report_invalid_response(key, error);
                 } else if let Step::Warning { text } = &*step {
                     self.tasks.errors().add_warning(key, text);
+                } else if let Step::AppFault { app, error } = &*step {
+                    let service = Service::new(ServiceKind::Application, app);
+                    self.tasks.errors().report(&service, Some(key), error);
                 } else if let Step::TaskAbandoned { function, error } = &*step {
                     let service = Service::new(ServiceKind::Task, function);
                     let error = format!("given up after its call had ended; {error}");

@@ -1,5 +1,6 @@
 //! The application that runs the B2BUA and calls its hooks.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use callring_app::{
@@ -142,8 +143,11 @@ impl<H: Hooks> Handler<'_, H> {
             } => {
                 let side = self.call.state.side_of(self.call.leg());
                 let reply = self.call_hook(|hooks, call| hooks.on_request(call, side, message));
-                if let Some(reply) = reply.flatten() {
-                    return self.call.respond(*id, reply);
+                match reply {
+                    Some(Some(reply)) => return self.call.respond(*id, reply),
+                    // The hook has panicked, and the request gets a 500.
+                    None if !self.progress.is_finished => return,
+                    _ => {}
                 }
             }
             Event::Timer(ROUTING_TIMER) => {
@@ -167,7 +171,7 @@ impl<H: Hooks> Handler<'_, H> {
         self.call_hook(|hooks, call| hooks.on_invite(call, invite));
     }
 
-    /// Stops the call's duration when a party has left, and calls the last hook when no leg is left.
+    /// Stops the call's duration when a party has left, and calls the last hook after the last leg.
     fn on_leg_ended(&mut self) {
         let state = &*self.call.state;
         let leg = self.call.leg();
@@ -183,7 +187,8 @@ impl<H: Hooks> Handler<'_, H> {
         }
     }
 
-    /// Calls a hook and executes what it has requested. Returns `None` after the last hook.
+    /// Calls a hook and executes what it has requested. Returns `None` after the last hook, and if
+    /// the hook panics. A panic ends the call in the ordinary way, so that `on_end` is called.
     fn call_hook<T>(
         &mut self,
         hook: impl FnOnce(&H, &mut BridgedCall<'_, H::State>) -> T,
@@ -205,7 +210,10 @@ impl<H: Hooks> Handler<'_, H> {
             duration,
             target: &self.call.state.current_target,
         };
-        let result = hook(self.hooks, &mut call);
+        let Ok(result) = catch_unwind(AssertUnwindSafe(|| hook(self.hooks, &mut call))) else {
+            self.call.push_command(Command::Panicked);
+            return None;
+        };
 
         for (leg, command) in commands {
             if let Some(command) = self.with_core_id(command) {

@@ -61,6 +61,9 @@ impl<const VERSION: u16> Hooks for Journal<VERSION> {
     fn on_request(&self, call: &mut Call<'_>, side: CallSide, request: &Message) -> Option<Reply> {
         let entry = format!("{} from {side:?}", request.method().as_str());
         call.state.push(entry);
+        if let Some(command) = request.header_named("Subject") {
+            execute(call, command);
+        }
         (*request.method() == Method::Refer).then(|| Reply::new(403))
     }
 
@@ -110,6 +113,22 @@ fn journal(shard: &B2buaFixture) -> String {
     assert_eq!(reports.len(), 1);
     let report = String::from_utf8(reports[0].task.payload.to_vec()).unwrap();
     report.replace(&format!("by sip:ivr@{CALLEE}"), "by the callee")
+}
+
+#[test]
+fn panic_in_a_hook_ends_the_call_and_still_calls_the_last_hook() {
+    let mut shard = answered("connect");
+    shard.advance(SECOND * 7);
+    let sent = shard.caller("INFO", 2, "Subject: panic\r\n", "");
+    assert_eq!(sent, "500 INFO to caller, BYE to caller, BYE to callee");
+    shard.advance(SECOND * 40);
+    let expected = "answered by the callee, INFO from Caller, ended after Some(7)";
+    assert_eq!(journal(&shard), expected);
+
+    let (mut shard, sent) = invited("connect, panic");
+    assert_eq!(sent, "500 INVITE to caller");
+    shard.advance(SECOND * 40);
+    assert_eq!(journal(&shard), "ended after None");
 }
 
 #[test]
