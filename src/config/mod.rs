@@ -39,6 +39,7 @@ mod routing;
 mod shared_settings;
 mod show;
 mod validate;
+mod virtual_ip;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -79,6 +80,7 @@ use self::raw::RawConfig;
 #[doc(hidden)]
 pub use self::shared_settings::differing_settings;
 pub(crate) use self::show::{for_members, without_secrets};
+pub use self::virtual_ip::VirtualIp;
 pub use crate::cdr::CdrConfig;
 pub use crate::registrar::config::UsersFile;
 use crate::trace::TraceConfig;
@@ -115,6 +117,8 @@ pub struct Config {
     pub log_level: String,
     /// SIP listeners, at least one.
     pub sip: Vec<SipListener>,
+    /// The virtual IP that the nodes share, if any.
+    pub virtual_ip: Option<VirtualIp>,
     /// For each listener, the CA file that verifies its clients' certificates, if any.
     pub clients: Vec<Option<PathBuf>>,
     /// The SIP server certificates. Each is the file with the chain if it has an entry in

@@ -51,6 +51,7 @@ pub(crate) struct RawConfig {
     pub(super) given: GivenValues,
     pub(super) http: Vec<Sourced<GivenValues>>,
     pub(crate) listeners: Vec<RawListener>,
+    pub(super) virtual_ip: Option<Sourced<GivenValues>>,
     pub(super) certificates: Vec<RawCertificate>,
     pub(super) admin_tls: Option<RawTlsFiles>,
     pub(super) api_tls: Option<RawTlsFiles>,
@@ -86,6 +87,8 @@ impl RawConfig {
         if let Some(sip) = top.table("sip") {
             raw.read_sip(&document, sip);
         }
+        let virtual_ip = Vec::from_iter(top.table("virtual_ip"));
+        raw.virtual_ip = GivenValues::of_each(keys::virtual_ip::KEYS, virtual_ip).pop();
         raw.given
             .read_table(keys::cluster::KEYS, top.table("cluster"));
         if let Some(replication) = top.table("replication") {

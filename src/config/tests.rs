@@ -14,6 +14,7 @@ mod notation;
 mod pages;
 mod remote;
 mod routing;
+mod virtual_ip;
 
 fn load(text: &str, env: &[(&str, &str)], flags: &Flags) -> Result<Config, Problems> {
     let env = Env::from_pairs(env.iter().copied());

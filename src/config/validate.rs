@@ -22,7 +22,7 @@ use callring_webhooks::http_client_config::HttpConfig;
 use super::admin::RawAdmin;
 use super::keys::{self, cluster, limits, node, replication};
 use super::raw::{RawConfig, RawListener};
-use super::{Cluster, Config, Env, placement};
+use super::{Cluster, Config, Env, VirtualIp, placement};
 use crate::{cdr, trace};
 
 /// The default port of the links between nodes.
@@ -42,6 +42,8 @@ pub(super) fn validate(
     };
     let check = &mut validator;
 
+    let virtual_ip = raw.virtual_ip.as_ref();
+    let virtual_ip = virtual_ip.and_then(|table| VirtualIp::validate(check, table));
     let sip = validate_listeners(check, &raw.listeners);
     check_tls_listeners(check, raw, &sip);
     let cluster = validate_cluster(check, raw, env, &sip);
@@ -102,6 +104,7 @@ pub(super) fn validate(
         clients: raw.listeners.iter().map(clients).collect(),
         limits: connection_limits(check, raw),
         sip,
+        virtual_ip,
         replication: validate_replication(check, raw, cluster.is_some()),
         cluster,
         admin,

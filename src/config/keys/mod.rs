@@ -13,6 +13,7 @@ pub(super) mod peer;
 pub(super) mod replication;
 pub(super) mod route;
 pub(super) mod sip;
+pub(super) mod virtual_ip;
 
 use callring_media::engine;
 use callring_runtime::config_reader::keys::{Key, Reload, Sharing};
@@ -35,6 +36,7 @@ pub(super) const TABLES: &[Table] = &[
     Table::new(LISTENER)
         .keys(&[listener::KEYS])
         .reload(Reload::RestartWithRules),
+    Table::new("virtual_ip").keys(&[virtual_ip::KEYS]),
     Table::new("cluster")
         .keys(&[cluster::KEYS])
         .effective(cluster::effective),
