@@ -40,6 +40,7 @@ mod shared_settings;
 mod show;
 mod validate;
 mod virtual_ip;
+mod virtual_ip_listeners;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -215,6 +216,7 @@ impl Config {
         };
 
         problems.extend(raw.overlay(env, flags));
+        virtual_ip_listeners::add_missing(&mut raw);
 
         let (name, text) = file.unwrap_or_default();
         let written = toml_reader::written(name, text)?;

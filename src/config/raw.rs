@@ -28,6 +28,8 @@ pub(crate) struct RawListener {
     /// The value of `listen`, which a variable or a flag may give too.
     pub(crate) listen: Sourced<String>,
     given: GivenValues,
+    /// Whether it is the copy of another listener on the virtual IP.
+    pub(super) is_copy: bool,
 }
 
 impl AsRef<GivenValues> for RawListener {
@@ -38,9 +40,21 @@ impl AsRef<GivenValues> for RawListener {
 
 impl RawListener {
     /// Returns a listener that has no other key than `listen`.
-    fn at(listen: Sourced<String>) -> Self {
-        let given = GivenValues::default();
-        Self { listen, given }
+    pub(super) fn at(listen: Sourced<String>) -> Self {
+        Self {
+            listen,
+            given: GivenValues::default(),
+            is_copy: false,
+        }
+    }
+
+    /// Returns a listener with the same keys at another address.
+    pub(super) fn copy_to(&self, listen: Sourced<String>) -> Self {
+        Self {
+            listen,
+            given: self.given.clone(),
+            is_copy: true,
+        }
     }
 }
 
@@ -172,7 +186,10 @@ impl RawConfig {
         given.read_table(keys::listener::KEYS, Some(listener));
 
         match keys::listener::LISTEN.given(&given).cloned() {
-            Some(listen) => self.listeners.push(RawListener { listen, given }),
+            Some(listen) => self.listeners.push(RawListener {
+                given,
+                ..RawListener::at(listen)
+            }),
             None => document.report(Problem {
                 place,
                 text: "`listen` is missing, e.g. listen = \"udp://10.0.0.1:5060\"".into(),

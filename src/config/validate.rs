@@ -22,7 +22,7 @@ use callring_webhooks::http_client_config::HttpConfig;
 use super::admin::RawAdmin;
 use super::keys::{self, cluster, limits, node, replication};
 use super::raw::{RawConfig, RawListener};
-use super::{Cluster, Config, Env, VirtualIp, placement};
+use super::{Cluster, Config, Env, VirtualIp, placement, virtual_ip_listeners};
 use crate::{cdr, trace};
 
 /// The default port of the links between nodes.
@@ -44,9 +44,10 @@ pub(super) fn validate(
 
     let virtual_ip = raw.virtual_ip.as_ref();
     let virtual_ip = virtual_ip.and_then(|table| VirtualIp::validate(check, table));
-    let sip = validate_listeners(check, &raw.listeners);
+    let virtual_address = virtual_ip.as_ref().map(|virtual_ip| virtual_ip.address);
+    let sip = validate_listeners(check, &raw.listeners, virtual_address);
     check_tls_listeners(check, raw, &sip);
-    let cluster = validate_cluster(check, raw, env, &sip);
+    let cluster = validate_cluster(check, raw, env, &sip, virtual_address);
 
     let http = Arc::new(HttpConfig::validate(
         check,
@@ -191,7 +192,11 @@ fn validate_role(check: &mut Validator, raw: &RawConfig, clustered: bool) -> Rol
     chosen
 }
 
-fn validate_listeners(check: &mut Validator, raw_listeners: &[RawListener]) -> Vec<SipListener> {
+fn validate_listeners(
+    check: &mut Validator,
+    raw_listeners: &[RawListener],
+    virtual_ip: Option<IpAddr>,
+) -> Vec<SipListener> {
     if raw_listeners.is_empty() {
         check.warnings.push(format!(
             "no SIP listener is configured: listening on {SIP_DEFAULT}, which is reachable \
@@ -202,9 +207,23 @@ fn validate_listeners(check: &mut Validator, raw_listeners: &[RawListener]) -> V
 
     let mut listeners: Vec<SipListener> = Vec::new();
     for raw in raw_listeners {
-        let Some(listener) = sip_listener(check, raw) else {
+        // The problems of a copy have been reported for its original.
+        let mut ignored = Validator {
+            problems: Vec::new(),
+            warnings: Vec::new(),
+        };
+        let check_keys = if raw.is_copy {
+            &mut ignored
+        } else {
+            &mut *check
+        };
+        let Some(mut listener) = sip_listener(check_keys, raw) else {
             continue;
         };
+        if let Some(virtual_ip) = virtual_ip {
+            virtual_ip_listeners::apply(check, virtual_ip, raw, &mut listener);
+        }
+        check_advertises_an_address(check, raw, &listener);
 
         let transport = listener.transport;
         let bound = listener.listen;
@@ -259,20 +278,6 @@ fn sip_listener(check: &mut Validator, raw: &RawListener) -> Option<SipListener>
         parsed.advertise,
     );
 
-    // An invalid `advertise` already has its own error.
-    let lacks_advertise = advertise.is_none() && keys::listener::ADVERTISE.given(raw).is_none();
-    if parsed.listen.ip().is_unspecified() && lacks_advertise {
-        let text = format!(
-            "{} is a wildcard address, so the listener needs an address to advertise in \
-             Contact and Via, e.g. {}://{}?advertise=sip.example.com:{}",
-            parsed.listen.ip(),
-            parsed.transport.uri_name(),
-            parsed.listen,
-            parsed.listen.port()
-        );
-        check.error(&raw.listen, text);
-    }
-
     let origins = keys::listener::ORIGINS
         .given(raw)
         .iter()
@@ -318,6 +323,25 @@ fn sip_listener(check: &mut Validator, raw: &RawListener) -> Option<SipListener>
     listener.origins = origins;
     listener.proxies = proxies;
     Some(listener)
+}
+
+/// Checks that a wildcard listener has an address for Contact and Via.
+fn check_advertises_an_address(check: &mut Validator, raw: &RawListener, listener: &SipListener) {
+    // An invalid `advertise` already has its own error.
+    let has_address = listener.advertise.is_some()
+        || listener.virtual_ip.is_some()
+        || keys::listener::ADVERTISE.given(raw).is_some();
+    if listener.listen.ip().is_unspecified() && !has_address {
+        let text = format!(
+            "{} is a wildcard address, so the listener needs an address to advertise in \
+             Contact and Via, e.g. {}://{}?advertise=sip.example.com:{}",
+            listener.listen.ip(),
+            listener.transport.uri_name(),
+            listener.listen,
+            listener.listen.port()
+        );
+        check.error(&raw.listen, text);
+    }
 }
 
 /// Returns the address that a listener advertises. It is given either by the key `advertise`, or by
@@ -377,6 +401,7 @@ fn validate_cluster(
     raw: &RawConfig,
     env: &Env,
     sip: &[SipListener],
+    virtual_ip: Option<IpAddr>,
 ) -> Option<Cluster> {
     let given_listen = cluster::LISTEN.given(raw);
     let given_advertise = cluster::ADVERTISE.given(raw);
@@ -406,11 +431,16 @@ fn validate_cluster(
 
     let listen = match given_listen {
         Some(listen) => check.socket_addr(listen, CLUSTER_PORT),
-        // By default, the links between nodes use the IP address of the first SIP listener.
+        // By default, the links between nodes use the IP address of the first SIP listener that is
+        // not on the virtual IP.
         None => sip
-            .first()
+            .iter()
+            .min_by_key(|listener| Some(listener.listen.ip()) == virtual_ip)
             .map(|first| SocketAddr::new(first.listen.ip(), CLUSTER_PORT)),
     };
+    let listen_place = given_listen.map_or(Place::Missing("cluster.listen"), |listen| {
+        listen.place.clone()
+    });
 
     let advertise = given_advertise.and_then(|advertise| {
         let default_port = listen.map_or(CLUSTER_PORT, |listen| listen.port());
@@ -429,16 +459,27 @@ fn validate_cluster(
         && listen.ip().is_unspecified()
         && given_advertise.is_none()
     {
-        let place = match given_listen {
-            Some(listen) => listen.place.clone(),
-            None => Place::Missing("cluster.listen"),
-        };
         check.problems.push(Problem {
-            place,
+            place: listen_place.clone(),
             text: format!(
                 "{} is a wildcard address, so the node needs an address to advertise to \
                  other nodes; set cluster.advertise or --cluster-advertise",
                 listen.ip()
+            ),
+        });
+    }
+
+    let is_virtual = |address: &SocketAddr| Some(address.ip()) == virtual_ip;
+    if let Some(address) = listen.into_iter().chain(advertise).find(is_virtual) {
+        let place = given_advertise
+            .filter(|_| advertise == Some(address))
+            .map_or(listen_place, |advertise| advertise.place.clone());
+        check.problems.push(Problem {
+            place,
+            text: format!(
+                "the links between nodes cannot use the virtual IP {}; set it to the node's own \
+                 address",
+                address.ip()
             ),
         });
     }

@@ -44,7 +44,7 @@ impl VirtualIp {
 }
 
 /// Parses `IP` or `IP/LENGTH`.
-fn parse_address(text: &str) -> Result<(IpAddr, Option<u8>), String> {
+pub(super) fn parse_address(text: &str) -> Result<(IpAddr, Option<u8>), String> {
     let (address, length) = match text.split_once('/') {
         Some((address, length)) => (address, Some(length)),
         None => (text, None),

@@ -103,11 +103,20 @@ impl Workload for Carrier {
     fn on_timer(&mut self, _: &mut Env, _: usize) {}
 
     /// Without faults or loss, a retransmission means that a response did not reach the sender.
+    /// Each request then also leaves through the holder of the virtual IP.
     fn on_sip_output(&mut self, env: &mut Env, node: usize, to: SocketAddr, message: &Message) {
         let branch = message.branch().unwrap_or_default();
         let is_reliable = env.now >= env.plan.audit_time() && env.plan.loss == 0;
         if is_reliable && !self.branches.insert(branch.to_owned()) {
             let violation = format!("{} retransmits {}", name(node), first_line(message));
+            env.report(Invariant::TrunkKept, violation);
+        }
+
+        let virtual_ip = env.virtual_ip.as_ref();
+        let holder = virtual_ip.and_then(|ip| ip.settled_holder(env.now));
+        if is_reliable && holder.is_some_and(|holder| holder != node) {
+            let line = first_line(message);
+            let violation = format!("{} sends {line} without the virtual IP", name(node));
             env.report(Invariant::TrunkKept, violation);
         }
         env.send_to_ua(node, to, message);

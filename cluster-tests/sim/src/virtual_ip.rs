@@ -1,13 +1,12 @@
-//! A virtual IP that is managed as keepalived would. Every node sends from the address, and only
-//! its holder receives.
+//! A virtual IP that is managed as keepalived would. Every node can send from the address, and
+//! only its holder receives.
 
 use std::net::SocketAddr;
 use std::ops::Range;
 
 use callring_proto::base::rng::Rng;
-use callring_proto::base::time::Instant;
-use callring_proto::cluster::view::SharedIp;
-use callring_proto::shard::Scope;
+use callring_proto::base::time::{Duration, Instant};
+use callring_proto::shard::{Scope, SharedAddress};
 
 use crate::node::sip_addr;
 use crate::random::{choose, random_ms, seeded};
@@ -16,6 +15,8 @@ use crate::random::{choose, random_ms, seeded};
 const FAILOVER_MS: Range<u64> = 200..2_500;
 /// The time between two moves that no failure has caused, in milliseconds.
 const TENURE_MS: Range<u64> = 500..6_000;
+/// The time within which every node learns of a move, if there are no faults.
+const GOSSIP_TIME: Duration = Duration::from_secs(1);
 
 /// The addresses at which the nodes receive SIP.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -40,16 +41,12 @@ impl Addressing {
         }
     }
 
-    /// Returns what a node reports of its shared address. The reports of a virtual IP keep naming
-    /// its first holder, because only the number of holders matters.
-    pub(crate) fn shared_ips(self, node: usize) -> Vec<SharedIp> {
-        let is_held = match self {
-            Self::PerNode | Self::Edge => return Vec::new(),
-            Self::VirtualIp => node == 0,
-            Self::Anycast => true,
-        };
-        let address = self.address(node).ip();
-        vec![SharedIp { address, is_held }]
+    /// Returns the address that all nodes listen on, if there is one.
+    pub(crate) fn shared_address(self) -> Option<SharedAddress> {
+        matches!(self, Self::VirtualIp | Self::Anycast).then(|| SharedAddress {
+            ip: self.address(0).ip(),
+            routes: Vec::new(),
+        })
     }
 
     pub(crate) const fn scope(self) -> Scope {
@@ -65,6 +62,8 @@ impl Addressing {
 pub(crate) struct VirtualIp {
     pub(crate) holder: usize,
     rng: Rng,
+    /// When the holder received the address.
+    moved_at: Instant,
     /// When the address next moves.
     moves_at: Instant,
     /// Whether the holder has failed its health check since it received the address.
@@ -79,6 +78,7 @@ impl VirtualIp {
         (addressing == Addressing::VirtualIp).then(|| Self {
             holder: 0,
             rng: seeded(seed, 9, 9),
+            moved_at: Instant::START,
             moves_at: Instant::START,
             has_failed: false,
             is_restless: true,
@@ -98,7 +98,13 @@ impl VirtualIp {
         let others = ready.iter().copied().filter(|node| *node != self.holder);
         self.holder = choose(&mut self.rng, &Vec::from_iter(others))?;
         self.moves_at = now + random_ms(&mut self.rng, TENURE_MS);
+        self.moved_at = now;
         self.has_failed = false;
         Some(self.holder)
+    }
+
+    /// Returns the holder, if it has had the address for long enough that every node knows.
+    pub(crate) fn settled_holder(&self, now: Instant) -> Option<usize> {
+        (now >= self.moved_at + GOSSIP_TIME && !self.has_failed).then_some(self.holder)
     }
 }

@@ -136,6 +136,7 @@ fn node(me: MemberId, view: &Arc<View>) -> Node {
             transport: Transport::Udp,
             advertise: "192.0.2.1:5060".into(),
             scope: Scope::Node,
+            shared: None,
         }],
         replication: Replication {
             copies: 2,

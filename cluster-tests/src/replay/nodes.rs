@@ -175,6 +175,7 @@ fn node_setup(node: usize, name: &str, setup: MemberSetup, now: Instant) -> Node
         transport: sip.transport,
         advertise: url.rsplit("://").next().unwrap_or_default().into(),
         scope: sip.scope,
+        shared: None,
     };
     let preset = config.cluster.as_ref().map(|cluster| cluster.membership);
 

@@ -11,7 +11,7 @@
 //! currently open. In the names of this module, *ours* means outbound.
 
 use std::hash::{Hash, Hasher};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -124,6 +124,7 @@ pub struct Connection {
     /// The connection's number within that incarnation; see [`Connection::number`].
     pub number: u64,
     /// The local address. If it moves to another member, that member can make the client reconnect.
+    /// For an outbound connection, see [`Flow::source`].
     pub local: SocketAddr,
     /// Whether a proxy terminates the client's TCP connection and has reported the client's
     /// address.
@@ -260,6 +261,28 @@ impl Flow {
         }
     }
 
+    /// Returns the outbound connection that equals this one, but is opened from `source` and from
+    /// no other address. The two are never the same connection.
+    #[must_use]
+    pub fn with_source(mut self, source: IpAddr) -> Self {
+        if let Some(connection) = &mut self.connection {
+            let connection = Arc::make_mut(connection);
+            let mut hasher = SipHasher13::new();
+            (connection.number, source).hash(&mut hasher);
+            connection.number = hasher.finish() | 1;
+            connection.local = (source, 0).into();
+        }
+        self
+    }
+
+    /// The address from which an outbound connection must be opened, if there is one.
+    #[must_use]
+    pub fn source(&self) -> Option<IpAddr> {
+        let connection = self.connection.as_ref()?;
+        let source = connection.local.ip();
+        (connection.is_ours() && !source.is_unspecified()).then_some(source)
+    }
+
     /// Whether this is an outbound connection.
     #[must_use]
     pub fn is_ours(&self) -> bool {
@@ -285,7 +308,11 @@ impl Flow {
                     advertise: self.advertise.clone(),
                 };
                 let name = connection.proven.tls_names.first();
-                Self::ours(member, listener, remote, name.map_or("", String::as_str))
+                let flow = Self::ours(member, listener, remote, name.map_or("", String::as_str));
+                match self.source() {
+                    Some(source) => flow.with_source(source),
+                    None => flow,
+                }
             }
             _ => Self {
                 remote,

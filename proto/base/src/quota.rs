@@ -87,7 +87,7 @@ pub struct Net {
 }
 
 /// The prefix length of an IPv4-mapped IPv6 address.
-const IPV4_MAPPED_PREFIX: u8 = 96;
+pub const IPV4_MAPPED_PREFIX: u8 = 96;
 
 impl Net {
     /// The source that an address counts as: the address itself for IPv4, its /64 for IPv6.

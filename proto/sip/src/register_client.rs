@@ -46,7 +46,7 @@ const TRANSIENT_BACKOFF: BackoffRange = BackoffRange {
 /// The longest Retry-After that is honoured.
 const RETRY_AFTER_MAX: Duration = Duration::from_hours(24);
 /// The delay before registering again after a connection closes, long enough for a restart.
-const RECONNECT_DELAY: Duration = Duration::from_secs(1);
+pub const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// A registration with less than this time left counts as lost.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(3);
 /// The maximum number of requests in one attempt, which bounds loops with a misbehaving registrar.

@@ -1,9 +1,11 @@
 //! The configuration with which a shard is created.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use callring_app::Apps;
 use callring_base::flow::Transport;
+use callring_base::quota::Net;
 use callring_base::rng::Seed;
 use callring_base::time::Instant;
 use callring_cluster::policy::Replication;
@@ -29,6 +31,50 @@ pub struct Listener {
     pub advertise: Arc<str>,
     /// Whether that address outlives the node.
     pub scope: Scope,
+    /// The IP address that the listener serves, if it has cluster scope and the members report
+    /// which of them holds that address.
+    pub shared: Option<SharedAddress>,
+}
+
+/// An IP address of cluster scope, and the destinations that it reaches (SIP.md S6.1).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SharedAddress {
+    /// The address.
+    pub ip: IpAddr,
+    /// The host's routes, the most specific first. The address reaches a destination that none of
+    /// them covers.
+    pub routes: Vec<(Net, Reach)>,
+}
+
+/// Whether an address of cluster scope can be the source of packets to a destination.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reach {
+    /// The destination is routed through the address's interface.
+    Direct,
+    /// The destination is routed through another interface, so it may have no route back.
+    Indirect,
+    /// The destination is on loopback, or of the other address family.
+    None,
+}
+
+impl SharedAddress {
+    /// Returns whether the address reaches `destination`.
+    #[must_use]
+    pub fn reach(&self, destination: IpAddr) -> Reach {
+        let destination = destination.to_canonical();
+        if destination.is_ipv4() != self.ip.is_ipv4()
+            || destination.is_loopback() != self.ip.is_loopback()
+        {
+            return Reach::None;
+        }
+
+        let host = Net::around(destination, 128);
+        let route = self
+            .routes
+            .iter()
+            .find(|(network, _)| network.contains(host));
+        route.map_or(Reach::Direct, |(_, reach)| *reach)
+    }
 }
 
 /// The configuration with which a shard is created.

@@ -92,7 +92,7 @@ impl ShardContext {
         let mut dns = DnsLookups::new(rng::fork(&mut rng), &config.listeners);
         let peers = config.apps.peers();
         let mut transport = TransportLayer::new(node.me().node, config.listeners, peers);
-        transport.on_view(&node.view);
+        transport.on_view(&node.view, Instant::START);
         dns.set_transports(transport.supported_transports(&node.view));
 
         let mut cx = Self {
@@ -256,7 +256,7 @@ impl ShardContext {
     pub(crate) fn set_view(&mut self, view: Arc<View>, now: Instant) -> Arc<View> {
         let transports = self.transport.supported_transports(&view);
         self.dns.set_transports(transports);
-        self.transport.on_view(&view);
+        self.transport.on_view(&view, now);
 
         self.cluster.on_view(Arc::clone(&view), now);
         let before = self.node.set_view(view, now);

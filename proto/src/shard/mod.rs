@@ -61,7 +61,7 @@ mod trace;
 mod transport;
 
 pub use calls::task_right::TaskRight;
-pub use config::{Listener, Scope, ShardConfig};
+pub use config::{Listener, Reach, Scope, ShardConfig, SharedAddress};
 pub use dispatch::Shard;
 pub use dispatch::test_probe::{RecordProbe, ShardTableSizes};
 pub use originate::originate_once;

@@ -47,7 +47,7 @@ pub use {
     media::{AudioPath, LineAudio, MediaAddress, MediaEngines, StreamHosts},
     message::{ANSWER, CALLEE, CALLER, OFFER, OTHER, URL},
     message::{Request, authorization, crlf, request, response},
-    scripted::{LOGIN, USERS, cluster_config, users},
+    scripted::{LOGIN, USERS, VIRTUAL_IP, cluster_config, users},
     strict_ua::StrictUa,
     text::assert_has,
     uas::ShardFixture,

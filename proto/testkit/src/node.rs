@@ -90,6 +90,7 @@ pub fn shard_config(apps: Apps) -> ShardConfig {
             transport: Transport::Udp,
             advertise: SIP_ADDRESS.into(),
             scope: Scope::Node,
+            shared: None,
         }],
         replication: replication(1, ReplicateFrom::Confirmed),
         sealer: sealer(),

@@ -66,3 +66,4 @@ mod trying;
 mod uac;
 mod uas;
 mod violations;
+mod virtual_ip;

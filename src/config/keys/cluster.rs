@@ -10,8 +10,8 @@ declare_keys! {
     pub(in crate::config) table "cluster";
 
     /// The UDP address for traffic between nodes, as IP or IP:PORT. Set it if the first SIP
-    /// listener is on a virtual IP or a public address. Default: the IP address of the first SIP
-    /// listener, port 7060.
+    /// listener is on a shared or a public address. Default: the IP address of the first SIP
+    /// listener that is not on the address of `[virtual_ip]`, port 7060.
     const LISTEN: Key<Text> = Key::text("listen", None)
         .variable("CALLRING_CLUSTER_LISTEN")
         .flag("--cluster-listen")

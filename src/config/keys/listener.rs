@@ -20,14 +20,16 @@ declare_keys! {
     const LISTEN: Key<Text> = Key::text("listen", None).example(r#""udp://10.0.0.1:5060""#);
 
     /// The HOST or HOST:PORT that the node puts in Contact and Via. Required if `listen` is
-    /// `0.0.0.0` or `[::]`. Default: the address in `listen`.
+    /// `0.0.0.0` or `[::]`, unless it serves the address of `[virtual_ip]` and advertises that.
+    /// Default: the address in `listen`.
     const ADVERTISE: Key<Text> = Key::text("advertise", None).example(r#""sip.example.com:5060""#);
 
     /// Whether the advertised address survives the failure of this node. Use "cluster" for a
     /// virtual IP, an anycast address or an SRV name: the Contact then stays the same after a
     /// failover. With "node", the new owner sends its own Contact in an UPDATE or re-INVITE. An
     /// endpoint that sends a request before then needs another path to the cluster, such as an
-    /// outbound proxy or a second DNS target. Default: {default}.
+    /// outbound proxy or a second DNS target. Default: "cluster" for a listener that serves the
+    /// address of `[virtual_ip]`, otherwise {default}.
     const SCOPE: Key<Choice<Scope>> = Key::choice("scope", &SCOPES, "node");
 
     /// The source check for in-dialog requests, which guards against eavesdropped dialog tags. With

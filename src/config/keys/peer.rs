@@ -77,7 +77,7 @@ declare_keys! {
 
     /// The host by which the peer knows this cluster, if the listeners advertise several. It must
     /// be the host in a listener's `advertise`. Requests to the peer leave from that listener.
-    /// Default: none.
+    /// Default: none, so they leave from the virtual IP if there is one.
     const IDENTITY: Key<Text> =
         Key::text("identity", None).sharing(Sharing::Address).example(r#""sip.example.com""#);
 
@@ -174,7 +174,7 @@ declare_keys! {
     const PIN: Key<Text> = Key::text("pin", None).shared().example(r#""source""#);
 
     /// The members that open TCP or TLS connections to the peer: "any", or "one" for a peer that
-    /// allows only one connection. The other members then send through that member. Default:
-    /// {default}.
+    /// allows only one connection. The other members then send through that member. Only the holder
+    /// connects from a virtual IP in either case. Default: {default}.
     const CONNECT: Key<Text> = Key::text("connect", Some("any")).shared();
 }

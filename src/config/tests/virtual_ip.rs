@@ -1,5 +1,7 @@
 //! Checks `[virtual_ip]`.
 
+use callring_runtime::node::SipListener;
+
 use super::super::VirtualIp;
 use super::load_file;
 
@@ -26,5 +28,84 @@ fn invalid_values_are_reported() {
     ] {
         let error = load_file(&format!("[virtual_ip]\n{keys}")).unwrap_err();
         assert!(error.contains(expected), "{keys}: {error}");
+    }
+}
+
+/// Returns a file with the virtual IP 10.0.0.10, and a listener for each of these lists of keys.
+fn file(listeners: &[&str]) -> String {
+    let tables = listeners.iter();
+    let tables = tables.map(|keys| format!("[[sip.listener]]\nlisten = {keys}\n"));
+    String::from_iter(tables) + "[virtual_ip]\naddress = '10.0.0.10'\n"
+}
+
+/// Returns each listener's URL, advertised address and, if it has one, shared address.
+fn listeners(text: &str) -> Vec<String> {
+    let describe = |listener: &SipListener| {
+        let url = format!("{}://{}", listener.transport.uri_name(), listener.listen);
+        let advertise = listener.advertise.iter().map(|name| format!(" as {name}"));
+        let shared = listener.shared_ip().map(|ip| format!(" shares {ip}"));
+        url + &String::from_iter(advertise.chain(shared))
+    };
+    load_file(text).unwrap().sip.iter().map(describe).collect()
+}
+
+const ON_VIRTUAL_IP: &str = "udp://10.0.0.10:5060 shares 10.0.0.10";
+
+#[test]
+fn table_alone_gives_a_listener_on_the_address() {
+    assert_eq!(listeners(&file(&[])), [ON_VIRTUAL_IP]);
+    assert_eq!(load_file(&file(&[])).unwrap().warnings, [""; 0]);
+
+    let member = file(&[]) + "[node]\nname = 'a'\n[cluster]\npki = 'pki'\nlisten = '10.0.0.1'";
+    assert_eq!(listeners(&member), [ON_VIRTUAL_IP, "udp://10.0.0.1:5060"]);
+}
+
+#[test]
+fn listeners_of_the_first_own_address_are_copied() {
+    let own = [
+        "'udp://127.0.0.1:5070'",
+        "'udp://10.0.0.1'",
+        "'tcp://10.0.0.1:5080'\nscope = 'node'\nadvertise = 'a.example'",
+        "'udp://192.168.0.1:5090'",
+    ];
+    let copies = [ON_VIRTUAL_IP, "tcp://10.0.0.10:5080 shares 10.0.0.10"];
+    assert_eq!(listeners(&file(&own))[own.len()..], copies);
+}
+
+#[test]
+fn written_listeners_on_the_address_get_cluster_scope() {
+    let text = file(&["'udp://10.0.0.10'", "'tcp://10.0.0.1'"])
+        + "[node]\nname = 'a'\n[cluster]\npki = 'pki'";
+    assert_eq!(listeners(&text), [ON_VIRTUAL_IP, "tcp://10.0.0.1:5060"]);
+    let cluster = load_file(&text).unwrap().cluster.unwrap();
+    assert_eq!(cluster.listen.to_string(), "10.0.0.1:7060");
+
+    assert_eq!(
+        listeners(&file(&["'udp://0.0.0.0'"])),
+        ["udp://0.0.0.0:5060 as 10.0.0.10:5060 shares 10.0.0.10"]
+    );
+}
+
+#[test]
+fn contradictions_are_reported() {
+    let member = |listen| file(&[]) + "[node]\nname = 'a'\n[cluster]\npki = 'pki'\n" + listen;
+    for (text, expected) in [
+        (
+            file(&["'udp://10.0.0.10'\nscope = 'node'"]),
+            "remove `scope`",
+        ),
+        (
+            file(&["'udp://10.0.0.1'\nadvertise = '10.0.0.10'"]),
+            "does not listen on it",
+        ),
+        (
+            file(&["'udp://0.0.0.0'\nadvertise = '10.0.0.1'"]),
+            "advertises another address",
+        ),
+        (member(""), "the node's own address"),
+        (member("listen = '10.0.0.10'"), "the node's own address"),
+    ] {
+        let error = load_file(&text).unwrap_err();
+        assert!(error.contains(expected), "{text}: {error}");
     }
 }

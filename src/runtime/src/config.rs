@@ -268,6 +268,8 @@ pub struct SipListener {
     pub advertise: Option<String>,
     /// Whether the advertised address outlives the node.
     pub scope: Scope,
+    /// For a wildcard listener of cluster scope: the virtual IP that it serves.
+    pub virtual_ip: Option<IpAddr>,
     /// WebSocket only: the required request path. `None` accepts any path.
     pub path: Option<String>,
     /// WebSocket only: the permitted origins, as `https://HOST[:PORT]`. An empty list permits all.
@@ -341,11 +343,20 @@ impl SipListener {
             listen,
             advertise: None,
             scope: Scope::Node,
+            virtual_ip: None,
             path: None,
             origins: Vec::new(),
             clients_pem: None,
             proxies: Vec::new(),
         }
+    }
+
+    /// Returns the IP address of cluster scope that the listener serves, if it is known.
+    #[must_use]
+    pub fn shared_ip(&self) -> Option<IpAddr> {
+        let bound = Some(self.listen.ip()).filter(|address| !address.is_unspecified());
+        let address = bound.or(self.virtual_ip);
+        address.filter(|_| self.scope == Scope::Cluster)
     }
 }
 

@@ -32,6 +32,7 @@ mod peer_gossip;
 pub mod pki;
 pub mod quic;
 mod readiness;
+mod routes;
 #[allow(missing_docs, reason = "internal")]
 pub mod service_errors;
 pub mod shard;

@@ -9,14 +9,14 @@ use std::io;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::sync::Arc;
 
-use callring_proto::shard::Listener;
+use callring_proto::shard::{Listener, SharedAddress};
 use callring_proto::sip::locator::Sealer;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::config::{NodeConfig, SipListener, StartError};
 use crate::connections::{self, BACKLOG, BoundStreamListener};
-use crate::udp;
 use crate::util::Dscp;
+use crate::{routes, udp};
 
 /// All bound SIP listeners of a node.
 pub(crate) struct BoundListeners {
@@ -129,15 +129,16 @@ fn bind(listener: &SipListener, shards: u16) -> Result<BoundListener, StartError
         source,
     })?;
 
-    let advertise = match &listener.advertise {
-        Some(name) => name.as_str().into(),
-        None if address.ip().is_unspecified() => {
+    let advertise = match (&listener.advertise, listener.virtual_ip) {
+        (Some(name), _) => name.as_str().into(),
+        (None, Some(ip)) => SocketAddr::new(ip, address.port()).to_string().into(),
+        (None, None) if address.ip().is_unspecified() => {
             return Err(StartError::NoAddress {
                 what: "SIP listener",
                 address,
             });
         }
-        None => address.to_string().into(),
+        (None, None) => address.to_string().into(),
     };
 
     Ok(BoundListener {
@@ -146,10 +147,21 @@ fn bind(listener: &SipListener, shards: u16) -> Result<BoundListener, StartError
             transport: listener.transport,
             advertise,
             scope: listener.scope,
+            shared: shared_address(listener),
         },
         sockets,
         config: listener.clone(),
     })
+}
+
+fn shared_address(listener: &SipListener) -> Option<SharedAddress> {
+    let ip = listener.shared_ip()?;
+    if listener.listen.ip().is_unspecified() {
+        // Endpoints on every network are given the one address that the listener advertises.
+        let routes = Vec::new();
+        return Some(SharedAddress { ip, routes });
+    }
+    Some(routes::shared_address(ip))
 }
 
 /// Binds a TCP listener. Connections wait in the kernel's backlog until accepting starts.

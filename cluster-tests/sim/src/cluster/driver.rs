@@ -201,9 +201,10 @@ impl<'a> Driver<'a> {
 
         let draining = published.draining;
         let store = &published.recovery;
+        let shared_ips = &published.shared_ips;
         self.env.log(|| {
             format!(
-                "{} publishes draining {draining}, store {store:?}",
+                "{} publishes draining {draining}, store {store:?}, {shared_ips:?}",
                 name(node)
             )
         });
@@ -243,6 +244,19 @@ impl<'a> Driver<'a> {
                 for shard in 0..env.plan.shards {
                     self.deliver(node, me, Inbound::Shard(shard, Input::VirtualIpAcquired(0)));
                 }
+            }
+        }
+        self.publish_shared_ips();
+    }
+
+    /// Lets each running node report whether it holds the shared address. A node that has crashed
+    /// or is paused keeps its last report.
+    fn publish_shared_ips(&mut self) {
+        for node in 0..self.env.plan.nodes {
+            let instance = self.env.nodes.get(node);
+            if instance.is_some_and(|instance| instance.paused.is_none()) {
+                let shared_ips = self.env.shared_ips(node);
+                self.publish(node, |metadata| metadata.shared_ips = shared_ips);
             }
         }
     }

@@ -15,6 +15,7 @@ use callring_proto::base::ids::{CallId, MemberId};
 use callring_proto::base::rng::Rng;
 use callring_proto::base::time::Instant;
 use callring_proto::cluster::Sabotage;
+use callring_proto::cluster::view::SharedIp;
 use callring_proto::cluster::wire::{Frame, PromiseRecord};
 use callring_proto::sip::Message;
 use callring_proto::sip::locator::Sealer;
@@ -211,6 +212,16 @@ impl Env {
             is_running && is_reached && !metadata.draining && !metadata.recovery.is_waiting()
         };
         Vec::from_iter((0..self.plan.nodes).filter(is_ready))
+    }
+
+    /// Returns what a node reports of its shared address.
+    pub(crate) fn shared_ips(&self, node: usize) -> Vec<SharedIp> {
+        let is_held = self.virtual_ip.as_ref().is_none_or(|ip| ip.holder == node);
+        let shared = self.plan.addressing.shared_address();
+        Vec::from_iter(shared.map(|shared| SharedIp {
+            address: shared.ip,
+            is_held,
+        }))
     }
 
     /// Returns the address to which a UA sends a request outside a dialog.

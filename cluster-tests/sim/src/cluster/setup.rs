@@ -78,12 +78,13 @@ impl NodeSetup {
                 role: if is_edge { Role::Edge } else { Role::Member },
                 sip: vec![format!("udp://{address}").into()],
                 shards: plan.shards,
-                shared_ips: plan.addressing.shared_ips(node),
+                shared_ips: env.shared_ips(node),
                 ..Metadata::default()
             },
             listeners: vec![Listener {
                 transport: Transport::Udp,
                 advertise: address.to_string().into(),
+                shared: plan.addressing.shared_address(),
                 scope: if is_edge {
                     Scope::Cluster
                 } else {

@@ -94,14 +94,14 @@ impl Dialer<'_> {
         selection: FlowSelection,
     ) -> Result<(), CallError> {
         let first_flow = &self.sip.first().dialog().flow;
-        let flow = self
-            .cx
-            .flows(self.key)
+        let flows = self.cx.flows(self.key);
+        let flow = flows
             .similar_flow_to(first_flow, remote)
             .ok_or_else(|| CallError::NoAddress(dial.target.clone()))?;
 
         let is_admitted = dial.is_emergency || !self.cx.peers.is_overloaded(remote);
         if selection == FlowSelection::Immediate && is_admitted {
+            let flow = flows.virtual_ip().select_source(flow, Some(first_flow));
             return self.begin_on(id, dial, flow);
         }
 

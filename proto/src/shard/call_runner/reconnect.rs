@@ -493,20 +493,39 @@ impl FlowRepair<'_> {
 
     // ---- local addresses that have gone ----
 
-    /// Returns the legs whose UAs were given an address that has gone or is draining.
+    /// Returns the legs whose UAs were given an address that has gone or is draining, or whose
+    /// outbound connection has lost its source address.
     pub(crate) fn legs_with_lost_address(&self) -> Vec<LegId> {
         let flows = self.cx.flows(self.key);
         let has_lost_address = |leg: &Leg| {
             let status = flows
                 .address_status(leg.dialog())
                 .min(flows.response_address_status(leg));
-            !leg.is_refreshing() && status < AddressStatus::Live
+            let flow = &leg.dialog().flow;
+            (!leg.is_refreshing() && status < AddressStatus::Live)
+                || (leg.is_dialing() && flows.has_lost_source(flow))
+                || flows.virtual_ip().replacement(flow).is_some()
         };
         self.sip
             .legs()
             .filter(|(_, leg)| has_lost_address(leg))
             .map(|(id, _)| id)
             .collect()
+    }
+
+    /// Moves a leg whose outbound connection is lost to that of the virtual IP's holder (FLOWS.md
+    /// F6.9). Returns whether it has done so.
+    pub(crate) fn follow_virtual_ip(&mut self, id: LegId) -> bool {
+        let flows = self.cx.flows(self.key);
+        let Some(leg) = self.sip.leg_mut(id) else {
+            return false;
+        };
+        let Some(flow) = flows.virtual_ip().replacement(&leg.dialog().flow) else {
+            return false;
+        };
+
+        leg.replace_outbound_connection(&flow);
+        true
     }
 
     /// Replaces a dead or draining local address in the leg's future messages.

@@ -216,7 +216,9 @@ impl CallsHandler<'_> {
         runner.flow_repair().detect_lost_flows(now);
         let has_lost_flow = runner.call.sip.legs().any(|(_, leg)| leg.is_disconnected());
         // A leg whose refresh is already queued needs no other.
-        if all_legs_queued && !has_lost_flow {
+        let has_outbound_connection = |leg: &Leg| leg.dialog().flow.source().is_some();
+        let may_have_moved = runner.call.sip.find(has_outbound_connection).is_some();
+        if all_legs_queued && !has_lost_flow && !may_have_moved {
             return;
         }
 
@@ -245,6 +247,13 @@ impl CallsHandler<'_> {
     ) {
         let Some(mut runner) = self.runner(key) else {
             return;
+        };
+
+        // The UA may have sent its BYE on the lost connection.
+        let has_reconnected = runner.flow_repair().follow_virtual_ip(id);
+        let reason = match reason {
+            RefreshReason::AddressLost if has_reconnected => RefreshReason::Returned,
+            reason => reason,
         };
 
         runner.flow_repair().readdress(id);

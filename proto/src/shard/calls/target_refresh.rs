@@ -63,6 +63,8 @@ pub(crate) struct TargetRefreshes {
     next_batch: Instant,
     /// The calls whose refresh a draining member is waiting for.
     awaited_by_drain: BTreeSet<CallId>,
+    /// The changes of a virtual IP's holder that have been scanned for.
+    holder_changes: u64,
     pub(super) window: RefreshWindow,
     pub(super) second_refreshes: SecondRefreshes,
 }
@@ -74,6 +76,7 @@ impl TargetRefreshes {
             next_segment: RING_SEGMENTS,
             next_batch: Instant::START,
             awaited_by_drain: BTreeSet::new(),
+            holder_changes: 0,
             window: RefreshWindow::default(),
             second_refreshes: SecondRefreshes::new(),
         }
@@ -101,8 +104,8 @@ impl TargetRefreshes {
         }
     }
 
-    /// Starts a scan if a member has gone or begun to drain. Takeovers do not cover all cases: a
-    /// call that was handed over keeps its former owner's address.
+    /// Starts a scan if a member has gone or begun to drain, or a virtual IP has moved. Takeovers
+    /// do not cover all cases: a call that was handed over keeps its former owner's address.
     pub(crate) fn on_view(&mut self, cx: &ShardContext, before: &View, now: Instant) {
         let view = &cx.node.view;
         let has_lost_address = before.live().any(|info| {
@@ -116,7 +119,10 @@ impl TargetRefreshes {
         if !view.live().any(is_draining) {
             self.awaited_by_drain.clear(); // no member is draining
         }
-        if has_lost_address {
+
+        let changes = cx.transport.holders.changes();
+        let has_holder_changed = std::mem::replace(&mut self.holder_changes, changes) != changes;
+        if has_lost_address || has_holder_changed {
             self.rescan(now);
         }
     }
@@ -182,6 +188,7 @@ impl TargetRefreshes {
         // server may treat that connection's source port as our address.
         let has_new_port = dialog.flow.is_ours()
             && dialog.flow.ingress != cx.node.me().node
+            && !cx.flows(key).virtual_ip().is_source_of(&dialog.flow)
             && cx.flows(key).keeps_transport_to(dialog.flow.remote);
 
         let is_needed = reason != RefreshReason::AddressLost

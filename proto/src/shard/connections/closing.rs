@@ -44,7 +44,10 @@ impl ConnectionTable {
                     .busy_flows()
                     .any(|busy| busy.id() == flow.id())
             };
-            if assigned.is_some_and(|assigned| assigned.ingress != flow.ingress) && !is_busy() {
+            let is_other = |assigned: Flow| {
+                assigned.ingress != flow.ingress || assigned.source() != flow.source()
+            };
+            if assigned.is_some_and(is_other) && !is_busy() {
                 cx.outbox.push(Output::Close {
                     flow: flow.clone(),
                     graceful: false,

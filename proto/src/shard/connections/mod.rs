@@ -163,6 +163,14 @@ impl ConnectionTable {
             return state.take_calls();
         }
 
+        if cause == FlowEnd::Moved && flow.source().is_some() {
+            // The owners continue these requests through the address's next holder (F6.9).
+            for id in state.requests.into_keys() {
+                self.transactions.remove(id);
+            }
+            return Vec::new();
+        }
+
         let mut unsent = Vec::new();
         let mut waiting = BTreeMap::new();
         let was_established = cause != FlowEnd::ConnectFailed;

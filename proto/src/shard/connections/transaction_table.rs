@@ -240,12 +240,17 @@ impl TransactionTable {
             None => DisconnectOutcome::Lost,
         };
 
-        if outcome == DisconnectOutcome::Lost
-            && let Some(transaction) = self.transactions.remove(&id)
-        {
-            self.due.remove(&(transaction.deadline, id));
+        if outcome == DisconnectOutcome::Lost {
+            self.remove(id);
         }
         outcome
+    }
+
+    /// Forgets the transaction of our request.
+    pub(super) fn remove(&mut self, id: TransactionId) {
+        if let Some(transaction) = self.transactions.remove(&id) {
+            self.due.remove(&(transaction.deadline, id));
+        }
     }
 
     /// Returns the messages whose redelivery is due. Removes the transactions that have expired,

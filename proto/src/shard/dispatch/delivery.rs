@@ -137,9 +137,12 @@ impl Shard {
         // A successor cancels only the legs that were not dialled from a shared address.
         let may_be_redialled = |leg: &Leg| {
             let responds_to_dial = leg.clients().initial_invite_flow_of(response).is_some();
+            let flows = self.cx.flows(key);
+            let flow = &leg.dialog().flow;
+            let has_own_source = || flow.is_ours() && !flows.virtual_ip().is_source_of(flow);
             responds_to_dial
                 && !leg.is_cancelled()
-                && self.cx.flows(key).node_scoped_flow(leg.dialog()).is_some()
+                && (has_own_source() || flows.node_scoped_flow(leg.dialog()).is_some())
         };
         if call.sip.find(may_be_redialled).is_none() {
             return false;

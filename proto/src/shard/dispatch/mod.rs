@@ -404,6 +404,7 @@ impl Shard {
     /// Handles one input. Several inputs may be handled before outputs are polled.
     pub fn handle(&mut self, now: Instant, input: Input) {
         self.cx.admission_state.now = now;
+        self.cx.transport.holders.expire(now);
         match input {
             Input::Sip { flow, bytes } => self.on_sip(flow, bytes, now),
             Input::ConnectionOpened(flow) => self.connections.on_opened(&self.cx, &flow, now),
@@ -475,6 +476,7 @@ impl Shard {
     /// Processes the timers that have expired by `now`.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.cx.admission_state.now = now;
+        self.cx.transport.holders.expire(now);
         // This comes first, so that no tombstone with an undelivered CDR is purged after a stall.
         self.cdrs.on_timeout(&mut self.cx, now);
         self.cx.cluster.on_timeout(now);
@@ -677,7 +679,7 @@ impl Shard {
     }
 
     fn on_connection_ended(&mut self, flow: &Flow, cause: FlowEnd, now: Instant) {
-        if cause == FlowEnd::Moved {
+        if cause == FlowEnd::Moved && !flow.is_ours() {
             self.cx.sender().request_reset(flow, None);
         }
 
@@ -685,7 +687,7 @@ impl Shard {
         // That matters unless we have closed it ourselves (`FlowEnd::ClosedLocally`) while still
         // serving.
         if flow.is_ours() && (cause != FlowEnd::ClosedLocally || self.is_cut_off()) {
-            self.duties.trunks.on_lost(flow, now);
+            self.duties.trunks.on_lost(&mut self.cx, flow, cause, now);
             // Another shard may have registered over it. Only the shard that holds the connection
             // broadcasts its end, so the recipients do not pass it on.
             if self.cx.node.holds_connection(flow) {

@@ -123,7 +123,10 @@ fn first_leg(
     remote: Option<SocketAddr>,
 ) -> Result<SipCall, OriginateError> {
     let flow = match remote {
-        Some(remote) => cx.transport.flow_to(remote),
+        Some(remote) => {
+            let default = cx.transport.flow_to(remote);
+            default.map(|flow| cx.flows(key).virtual_ip().select_source(flow, None))
+        }
         None => cx.transport.placeholder_flow(),
     };
     let flow = flow.ok_or(OriginateError::Unreachable(remote.unwrap_or(UNSPECIFIED)))?;

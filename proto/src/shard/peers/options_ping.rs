@@ -7,6 +7,8 @@
 //! A member that was declared down may have lost its network, and then found every peer down. When
 //! it returns, it pings those addresses again before it reports on their peer.
 //!
+//! A ping that is lost while a virtual IP moves shows nothing about the peer, and is repeated.
+//!
 //! Our Via branches carry an encrypted call key. A ping belongs to no call, so its key has only a
 //! random position, which identifies the ping. Ingress routes the response to the member that sent
 //! the ping.
@@ -58,6 +60,8 @@ struct PingTarget {
     /// Whether the address has missed pings before this member was declared down, and has no new
     /// result yet. This member's own network may have been at fault.
     is_in_doubt: bool,
+    /// How often a virtual IP had changed its holder at the last reassignment.
+    holder_changes: u64,
 }
 
 /// The OPTIONS pings of one shard.
@@ -98,6 +102,7 @@ impl OptionsPings {
                         last_response: None,
                         member: cx.node.me(),
                         is_in_doubt: false,
+                        holder_changes: cx.transport.holders.changes(),
                     });
                 }
             }
@@ -165,8 +170,15 @@ impl OptionsPings {
                 ping.pending = None;
                 ping.missed = 0;
                 ping.is_in_doubt = true;
+            } else if ping.holder_changes != cx.transport.holders.changes()
+                && (ping.pending.is_some() || ping.missed > 0 || ping.is_down(cx))
+            {
+                ping.due = Some(now);
+                ping.pending = None;
+                ping.missed = 0;
             }
 
+            ping.holder_changes = cx.transport.holders.changes();
             ping.member = cx.node.me();
             ping.ping_sooner_if_down(cx, now);
         }
@@ -288,9 +300,13 @@ impl PingTarget {
             .as_mut()
             .is_some_and(|request| request.on_timeout(cx, now));
         if has_timed_out {
-            self.pending = None;
+            let flows = cx.flows(position_key(self.position));
+            let is_inconclusive = self
+                .pending
+                .take()
+                .is_some_and(|request| flows.virtual_ip().has_silent_holder(&request.flow));
             cx.stats.duty_timed_out(DutyKind::Options);
-            self.missed = self.missed.saturating_add(1);
+            self.missed = self.missed.saturating_add(u8::from(!is_inconclusive));
 
             if self.missed < MISSED_MAX {
                 cx.peers.set_missed(self.destination.target.address, now);
@@ -340,6 +356,14 @@ impl PingTarget {
         let to = ping_uri(peer, &flow, self.destination.host.as_deref());
         let route = peer.route_to(&to);
         let (position, request) = build_ping(cx, &flow, &to, route.as_deref())?;
+
+        // The holder does not acknowledge what it forwards, so its failure would go unnoticed.
+        if let Some(holder) = cx.flows(None).virtual_ip().holder(&flow)
+            && holder != cx.node.me().node
+        {
+            let key = position_key(self.position);
+            cx.cluster.connectivity_mut().ping(holder, key, now);
+        }
 
         let timeout = RESPONSE_TIMEOUT.min(self.interval);
         Some(PeerRequest::start(

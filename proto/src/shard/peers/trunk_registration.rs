@@ -3,21 +3,27 @@
 //! One shard registers for the whole cluster. The hash of the peer's name is a position on the hash
 //! ring, and the first member at that position is responsible. If its member fails or drains, the
 //! next one registers and removes the old Contacts, which it learns from the registrar's responses.
+//!
+//! A registration from a virtual IP follows that address (SIP.md S6.1). The holder has the
+//! connection to the registrar, and *stands in* for the responsible member, by registering once,
+//! if that member cannot know that the connection is new.
 
 use callring_app::Source;
 use callring_base::error::SignalError;
 use callring_base::flow::Flow;
-use callring_base::ids::CallId;
+use callring_base::ids::{CallId, MemberId};
 use callring_base::limits::T1_X64;
 use callring_base::sort::DynSort as _;
 use callring_base::time::{Duration, Instant};
 use callring_cluster::view::MemberState;
 use callring_sip::locator::Sealer;
 use callring_sip::message::Message;
-use callring_sip::register_client::{RegisterAction, RegisterClient, RegistrationState};
+use callring_sip::register_client::{
+    RECONNECT_DELAY, RegisterAction, RegisterClient, RegistrationState,
+};
 
 use super::request::{PeerRequest, RESPONSE_TIMEOUT, peer_flow};
-use crate::io::{ControlRequest, DutyKind, DutyState, DutySummary};
+use crate::io::{ControlRequest, DutyKind, DutyState, DutySummary, FlowEnd};
 use crate::shard::common::{is_position_key, position_key};
 use crate::shard::context::ShardContext;
 
@@ -63,6 +69,10 @@ struct Trunk {
     address_index: usize,
     /// The addresses that have failed in the current attempt.
     failures: usize,
+    /// Whether `registrant` registers only once, in place of the responsible member.
+    is_stand_in: bool,
+    /// How often a virtual IP had changed its holder at the last reassignment.
+    holder_changes: u64,
 }
 
 /// The outbound registrations of one shard, ordered by peer.
@@ -112,6 +122,8 @@ impl Trunks {
                 last_sent: None,
                 address_index: 0,
                 failures: 0,
+                is_stand_in: false,
+                holder_changes: cx.transport.holders.changes(),
             });
         Self(trunks.collect())
     }
@@ -158,27 +170,52 @@ impl Trunks {
     /// Determines which peers this shard registers with.
     pub(crate) fn reassign(&mut self, cx: &mut ShardContext, now: Instant) {
         for trunk in &mut self.0 {
+            let changes = cx.transport.holders.changes();
+            let has_moved = std::mem::replace(&mut trunk.holder_changes, changes) != changes;
+
             if !cx.node.runs_singleton_at(trunk.position) {
-                trunk.leave(cx, now);
+                if has_moved && trunk.has_failed_with_holder(cx) && trunk.may_stand_in(cx) {
+                    trunk.stand_in(cx, now);
+                } else if !trunk.is_stand_in || !trunk.may_stand_in(cx) {
+                    trunk.leave(cx, now);
+                }
                 continue;
             }
 
+            trunk.is_stand_in = false;
             let is_inactive = trunk
                 .registrant
                 .as_ref()
                 .is_none_or(RegisterClient::is_leaving);
-            if is_inactive || trunk.may_have_collided(cx) {
+            let must_follow = has_moved && trunk.must_follow_virtual_ip(cx);
+            if is_inactive || must_follow || trunk.may_have_collided(cx) {
                 trunk.begin(cx, now);
             }
         }
     }
 
     /// Handles the close of an outbound connection.
-    pub(crate) fn on_lost(&mut self, flow: &Flow, now: Instant) {
-        let uses_flow = |trunk: &&mut Trunk| trunk.flow.as_ref().map(Flow::id) == Some(flow.id());
-        for trunk in self.0.iter_mut().filter(uses_flow) {
+    pub(crate) fn on_lost(
+        &mut self,
+        cx: &mut ShardContext,
+        flow: &Flow,
+        cause: FlowEnd,
+        now: Instant,
+    ) {
+        let was_open_at_holder =
+            flow.source().is_some() && !matches!(cause, FlowEnd::ConnectFailed | FlowEnd::Moved);
+
+        for trunk in &mut self.0 {
             if let Some(registrant) = &mut trunk.registrant {
-                registrant.on_lost(now);
+                if trunk.flow.as_ref().map(Flow::id) == Some(flow.id()) {
+                    registrant.on_lost(now);
+                }
+            } else if was_open_at_holder
+                && trunk.flows(cx).any(|own| own.id() == flow.id())
+                && !cx.node.runs_singleton_at(trunk.position)
+                && trunk.may_stand_in(cx)
+            {
+                trunk.stand_in(cx, now + RECONNECT_DELAY);
             }
         }
     }
@@ -271,6 +308,52 @@ impl Trunk {
             && advertised_addresses(cx, |_| true).iter().any(is_new)
     }
 
+    /// Returns the flows on which the peer's addresses would be sent a REGISTER now.
+    fn flows(&self, cx: &ShardContext) -> impl Iterator<Item = Flow> {
+        cx.peers.at(self.peer).into_iter().flat_map(move |status| {
+            let rules = status.rules;
+            let addresses = status.addresses.into_iter();
+            addresses.filter_map(move |destination| peer_flow(cx, rules, &destination))
+        })
+    }
+
+    /// Returns whether the registration must be repeated because a virtual IP has a new holder: it
+    /// has another Contact or connection now, or it may have failed for lack of a holder.
+    fn must_follow_virtual_ip(&self, cx: &ShardContext) -> bool {
+        let (Some(registrant), Some(latest)) = (&self.registrant, &self.flow) else {
+            return false;
+        };
+        let current = self.flows(cx).find(|flow| flow.remote == latest.remote);
+        let has_holder = |flow: &Flow| cx.flows(None).virtual_ip().holder(flow).is_some();
+        let Some(current) = current.filter(has_holder) else {
+            return false;
+        };
+
+        let is_unanswered = matches!(registrant.state(), RegistrationState::Refused(0, _));
+        current.advertise != latest.advertise || current.id() != latest.id() || is_unanswered
+    }
+
+    /// Returns whether the responsible member has lost the virtual IP without reporting that.
+    fn has_failed_with_holder(&self, cx: &ShardContext) -> bool {
+        let responsible = cx.node.view.holders(self.position, 1);
+        let is_displaced = |member: &MemberId| cx.transport.holders.is_displaced(member.node);
+        responsible.first().is_some_and(is_displaced)
+    }
+
+    /// Returns whether this is the peer's shard of the member that connects to it from a virtual
+    /// IP.
+    fn may_stand_in(&self, cx: &ShardContext) -> bool {
+        let is_at_holder =
+            |flow: Flow| flow.source().is_some() && flow.ingress == cx.node.me().node;
+        cx.node.other_shard(self.position).is_none() && self.flows(cx).any(is_at_holder)
+    }
+
+    /// Registers once, at the time `at`.
+    fn stand_in(&mut self, cx: &mut ShardContext, at: Instant) {
+        self.begin(cx, at);
+        self.is_stand_in = true;
+    }
+
     /// Starts registering, and removes the Contacts of all other members.
     fn begin(&mut self, cx: &mut ShardContext, now: Instant) {
         let Some(status) = cx.peers.at(self.peer) else {
@@ -347,8 +430,9 @@ impl Trunk {
             addresses.any(|(_, address)| *address == *out_flow.advertise)
         };
 
+        let was_stand_in = std::mem::take(&mut self.is_stand_in);
         match (&mut self.registrant, &self.flow) {
-            (Some(registrant), Some(out_flow)) if !is_shared(out_flow) => {
+            (Some(registrant), Some(out_flow)) if !was_stand_in && !is_shared(out_flow) => {
                 // The next member may be unable to connect until our connection is closed.
                 let is_single = cx.transport.is_single_peer_connection(out_flow);
                 registrant.leave(if is_single {
@@ -401,6 +485,13 @@ impl Trunk {
 
         self.drop_if_unregistered();
         self.log_failure(cx);
+
+        // Only a registrar that does not respond gets further attempts from a stand-in.
+        let state = self.registrant.as_ref().map(RegisterClient::state);
+        let is_unanswered = matches!(state, Some(RegistrationState::Refused(0, _)));
+        if self.is_stand_in && self.pending.is_none() && !is_unanswered {
+            self.leave(cx, now);
+        }
     }
 
     /// Logs a failed registration.

@@ -11,10 +11,12 @@ use std::sync::Arc;
 use callring_app::{PeerRules, PeerTable};
 use callring_base::flow::{Flow, Transport, host_of};
 use callring_base::ids::NodeId;
+use callring_base::time::Instant;
 use callring_cluster::view::{Role, View};
 use callring_sip::dialog::Dialog;
 use callring_sip::resolve::Target;
 
+use super::holders::Holders;
 use super::own_addresses::OwnAddresses;
 use crate::shard::config::{Listener, Scope};
 
@@ -58,6 +60,7 @@ pub(crate) struct TransportLayer {
     /// The peers to which only one member connects.
     pub(super) single_peers: Vec<PeerRules>,
     pub(super) own_addresses: OwnAddresses,
+    pub(crate) holders: Holders,
 }
 
 impl TransportLayer {
@@ -65,15 +68,17 @@ impl TransportLayer {
         peers.retain(|peer| peer.single);
         Self {
             node,
+            holders: Holders::new(&listeners),
             listeners,
             single_peers: peers,
             own_addresses: OwnAddresses::default(),
         }
     }
 
-    /// Updates the cluster's own addresses from a membership view.
-    pub(crate) fn on_view(&mut self, view: &View) {
+    /// Updates the cluster's own addresses, and their holders, from a membership view.
+    pub(crate) fn on_view(&mut self, view: &View, now: Instant) {
         self.own_addresses = OwnAddresses::new(&self.listeners, view);
+        self.holders.on_view(view, now);
     }
 
     /// Returns whether the address of some listener outlives this node.
@@ -106,7 +111,7 @@ impl TransportLayer {
     }
 
     /// Returns a UDP flow to `remote` from the listener at `index`.
-    fn flow_from(&self, index: u16, remote: SocketAddr) -> Option<Flow> {
+    pub(super) fn flow_from(&self, index: u16, remote: SocketAddr) -> Option<Flow> {
         Some(Flow {
             connection: None,
             ingress: self.node,
@@ -174,10 +179,12 @@ impl TransportLayer {
     }
 
     /// Returns whether the UA was given one of this member's addresses and has no connection to
-    /// another member. A virtual address belongs to all of them.
+    /// another member. A virtual address belongs to all of them, but a connection that was opened
+    /// from it is lost when it moves.
     pub(crate) fn is_local_dialog(&self, dialog: &Dialog) -> bool {
         let is_elsewhere = dialog.flow.is_stream() && dialog.flow.ingress != self.node;
         !is_elsewhere
+            && dialog.flow.source().is_none()
             && self
                 .listeners
                 .iter()

@@ -3,6 +3,7 @@
 mod dialog_route;
 mod egress;
 mod external_media;
+mod holders;
 mod inbound;
 mod layer;
 mod own_addresses;
@@ -10,6 +11,7 @@ mod resolve;
 mod select_flow;
 mod sender;
 mod stateless_response;
+mod virtual_ip;
 
 pub(crate) use self::dialog_route::DialogRoute;
 pub(crate) use self::egress::note_final_response;

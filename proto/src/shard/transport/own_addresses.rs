@@ -109,6 +109,7 @@ mod tests {
             transport,
             advertise: advertise.into(),
             scope: Scope::Node,
+            shared: None,
         });
         let own = OwnAddresses::new(&listeners, &View::new(1, MemberId::default(), Vec::new()));
         for (text, expected) in [

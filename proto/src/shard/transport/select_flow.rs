@@ -29,6 +29,7 @@ use callring_sip::uri::{Scheme, Uri};
 
 use super::layer::{ConnectTarget, TransportLayer, UNSPECIFIED, has_host, matches_family};
 use super::own_addresses::host_in;
+use super::virtual_ip::VirtualIpSelector;
 use crate::shard::common::{GatedCluster, Identifiers, LocalNode};
 use crate::shard::config::Scope;
 
@@ -90,6 +91,10 @@ pub(crate) struct FlowSelector<'a> {
 }
 
 impl<'a> FlowSelector<'a> {
+    pub(crate) fn virtual_ip(&self) -> VirtualIpSelector<'_, 'a> {
+        VirtualIpSelector(self)
+    }
+
     /// Returns whether `node` is this node or a member that responds.
     pub(super) fn is_reachable(&self, node: NodeId) -> bool {
         node == self.node.view.me.node
@@ -237,6 +242,12 @@ impl<'a> FlowSelector<'a> {
     /// selected by our *identity*: the host name by which the peer knows us.
     fn local_equivalent(&self, like: &Flow) -> Option<Flow> {
         if like.ingress != self.node.view.me.node
+            && let Some(flow) = self.virtual_ip().local_equivalent(like)
+        {
+            return Some(flow);
+        }
+
+        if like.ingress != self.node.view.me.node
             && let Some(identity) = self.identity_at("", like.remote)
         {
             // Accounts at one address may have different identities, so the previous one is kept.
@@ -358,7 +369,7 @@ impl<'a> FlowSelector<'a> {
 
     /// Returns the flow to a target from the listener that advertises `identity`, the host name by
     /// which the target knows us (FLOWS.md F8.2), or from the default listener if there is none for
-    /// that transport.
+    /// that transport. Without an identity, a virtual IP is preferred.
     pub(crate) fn flow_with_identity(
         &self,
         identity: Option<&str>,
@@ -387,7 +398,7 @@ impl<'a> FlowSelector<'a> {
         };
 
         let Some(identity) = identity else {
-            return default;
+            return Some(self.virtual_ip().select_source(default?, like));
         };
         let has_identity = |flow: &Flow| has_host(&flow.advertise, identity);
         if default.as_ref().is_some_and(has_identity) {
@@ -520,9 +531,20 @@ impl<'a> FlowSelector<'a> {
         self.connect_to(Some(like), to)
     }
 
-    /// Selects the connection to `to` for a call that arrived on `like`. Prefers the edge that
-    /// received the call, then this member, then any edge with that transport.
+    /// Selects the connection to `to` for a call that arrived on `like`. Prefers that of the holder
+    /// of a virtual IP, unless the identity is another address.
     fn connect_to(&self, like: Option<&Flow>, to: ConnectTarget<'_>) -> Option<Flow> {
+        let default = self.connect_directly(like, to)?;
+        let virtual_ip = self.virtual_ip();
+        Some(match to.identity {
+            Some(_) => virtual_ip.current_connection(&default).unwrap_or(default),
+            None => virtual_ip.select_source(default, like),
+        })
+    }
+
+    /// Selects the connection to `to` without regard to a virtual IP. Prefers the edge that
+    /// received the call, then this member, then any edge with that transport.
+    fn connect_directly(&self, like: Option<&Flow>, to: ConnectTarget<'_>) -> Option<Flow> {
         // The rest of the shard knows a PBX's server by the address at which it is pinged. Its TLS
         // port and certificate name are substituted only here.
         let mut to = to;
@@ -607,26 +629,29 @@ impl<'a> FlowSelector<'a> {
                     .reachable(like.ingress, self.key)
                     .is_some()
         };
-        if is_usable || may_be_assigned() {
+        if (is_usable || may_be_assigned()) && !self.virtual_ip().is_source_of(like) {
             return Some(like.clone());
         }
 
         let to = ConnectTarget::of(like)?;
         let previous_identity = Some(host_of(&like.advertise));
         let configured_identity = self.identity_at(to.name, like.remote);
-        let connect_as = |identity| self.connect_to(None, ConnectTarget { identity, ..to });
+        let connect_as = |identity| self.connect_directly(None, ConnectTarget { identity, ..to });
         connect_as(previous_identity)
             .or_else(|| connect_as(configured_identity))
-            .or_else(|| self.connect_to(None, to))
+            .or_else(|| connect_as(None))
     }
 
-    /// For a single-connection peer, returns the same connection on the member that is currently
-    /// responsible for it.
+    /// Returns the same connection on the member that is currently responsible for it, if there is
+    /// one: the holder of its virtual IP, or the member that connects to a single-connection peer.
     pub(crate) fn assigned_connection(&self, like: &Flow) -> Option<Flow> {
+        if let Some(at_holder) = self.virtual_ip().current_connection(like) {
+            return Some(at_holder);
+        }
+
         let mut to = ConnectTarget::of(like)?;
-        let peer = self.transport.single_peer(to)?;
-        to.identity = peer.identity.as_deref();
-        outbound_flow_at(self.connecting_member(peer, to)?, to)
+        to.identity = self.transport.single_peer(to)?.identity.as_deref();
+        self.connect_to(None, to)
     }
 
     /// Determines how to reconnect to a UA whose connection was lost (FLOWS.md F4.3). That needs a
@@ -795,12 +820,22 @@ impl<'a> FlowSelector<'a> {
         (flow.ingress == self.node.view.me.node && scope == Scope::Node).then_some(flow)
     }
 
+    /// Returns whether responses on the outbound connection `flow` can no longer arrive, because
+    /// its member has failed and no other takes over its source address (FLOWS.md F6.9).
+    pub(crate) fn has_lost_source(&self, flow: &Flow) -> bool {
+        flow.is_ours() && !self.is_reachable(flow.ingress) && !self.virtual_ip().is_source_of(flow)
+    }
+
     /// Returns a replacement flow for a leg whose responses go to a dead address. A UA on an
     /// inbound connection needs none: it responds on its current connection.
     pub(crate) fn replacement_flow(&self, leg: &Leg) -> Option<Flow> {
         let flow = &leg.dialog().flow;
         if !leg.is_outgoing() || (flow.is_stream() && !flow.is_ours()) {
             return None;
+        }
+
+        if self.has_lost_source(flow) {
+            return self.equivalent_connection(flow);
         }
 
         let out_flow = self.node_scoped_flow(leg.dialog())?;

@@ -60,7 +60,8 @@ impl Sender<'_> {
 
     /// Sends a SIP message from our own socket, or through the member that has the flow. If that
     /// member is dead, uses a live one with the same address, since a virtual address may have
-    /// moved. A message for a lost inbound connection is dropped.
+    /// moved. A message for a lost inbound connection is dropped. A request from a virtual IP
+    /// leaves through its holder.
     pub(crate) fn send_sip(&mut self, key: Option<CallId>, flow: Flow, mut bytes: Bytes) {
         if self.apps.hides_refer(|| self.peers.source_of(&flow)) {
             bytes = without_refer(&bytes);
@@ -72,6 +73,9 @@ impl Sender<'_> {
 
         let me = self.node.view.me.node;
         let flows = self.flows(key);
+        let Some(flow) = flows.virtual_ip().through_holder(flow, &bytes) else {
+            return self.stats.rejected.count("no_way_out");
+        };
         let out_flow = if flows.is_reachable(flow.ingress) {
             Some(flow)
         } else if flow.is_ours() {

@@ -8,6 +8,7 @@ mod app;
 mod bridge;
 mod tasks;
 
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use app::ScriptedApp;
@@ -15,13 +16,16 @@ use callring_proto::app::{
     App, AppSelection, Apps, Call, Choose, Dial, Event, Login, Message, Method, OutOfDialogRoute,
     RegistrationLimits, Reply, Source, Users,
 };
-use callring_proto::base::flow::Transport;
+use callring_proto::base::flow::{Transport, host_of};
 use callring_proto::cluster::policy::Replication;
 use callring_proto::cluster::view::{MemberInfo, View};
-use callring_proto::shard::{Listener, Scope, ShardConfig};
+use callring_proto::shard::{Listener, Scope, ShardConfig, SharedAddress};
 use callring_proto::sip::digest::Hash;
 
 use crate::node::{address, member, shard_config};
+
+/// A listener that advertises this address is on a virtual IP.
+pub const VIRTUAL_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 250));
 
 /// The cluster's own user name and password.
 pub const LOGIN: (&str, &str) = ("us", "secret");
@@ -92,8 +96,7 @@ struct Chooser;
 
 impl Choose for Chooser {
     fn peer<'a>(&'a self, source: Source<'a>) -> Option<&'a str> {
-        matches!(source.address, std::net::IpAddr::V4(ip) if ip.octets()[0] == 100)
-            .then_some("carrier")
+        matches!(source.address, IpAddr::V4(ip) if ip.octets()[0] == 100).then_some("carrier")
     }
 
     fn choose(&self, request: &Message, source: Source<'_>) -> Result<AppSelection, u16> {
@@ -152,10 +155,15 @@ pub fn cluster_config(
         let transport = [Transport::Udp, Transport::Tcp, Transport::Tls]
             .into_iter()
             .find(|transport| transport.uri_name() == scheme);
+        let shared = (host_of(advertise) == VIRTUAL_IP.to_string()).then(|| SharedAddress {
+            ip: VIRTUAL_IP,
+            routes: Vec::new(),
+        });
         Listener {
             transport: transport.expect("a known transport"),
             advertise: advertise.into(),
-            scope,
+            scope: shared.as_ref().map_or(scope, |_| Scope::Cluster),
+            shared,
         }
     };
 

@@ -93,7 +93,7 @@ impl StreamListener {
         let virtual_ip = if config.scope == Scope::Node {
             None
         } else {
-            bound_ip.or(advertised_ip)
+            config.shared_ip().or(advertised_ip)
         };
 
         // If a listener is bound to the virtual IP that it advertises, its endpoints have no other

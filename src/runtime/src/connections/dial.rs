@@ -29,6 +29,7 @@ use super::accept::configure_socket;
 use super::connection::{FramedStream, run_with_queue};
 use super::framing::Framing;
 use super::handshakes::HANDSHAKE_TIMEOUT;
+use super::host_addresses::is_unassigned;
 use super::tcp_tickle::TcpTickler;
 use super::tls::{self, SipCertificates};
 use super::writer::{ConnectionWriter, WriteReceiver, write_queue};
@@ -135,6 +136,11 @@ impl Dialer {
         let started = context.clock.now();
         let stream = match self.connect(&flow).await {
             Ok(stream) => stream,
+            // The request's owner has yet to learn that the virtual IP has moved.
+            Err(_) if flow.source().is_some_and(is_unassigned) => {
+                self.context.counters.count_failed("refused");
+                return self.report_end(flow, FlowEnd::Moved).await;
+            }
             Err(error) => return self.fail(flow, error.outcome, &error.reason).await,
         };
 
@@ -191,8 +197,9 @@ impl Dialer {
         Ok(Box::new(stream))
     }
 
-    /// Connects from the listener's address, which the remote end may allow-list. Uses any source
-    /// address if the listener's is not currently assigned to this host.
+    /// Connects from the source address that the flow requires. Without one, connects from the
+    /// listener's address, which the remote end may allow-list, or from any address if the
+    /// listener's is not currently assigned to this host.
     async fn connect_tcp(&self, flow: &Flow) -> io::Result<TcpStream> {
         let listener_address = self
             .addresses
@@ -210,7 +217,9 @@ impl Dialer {
         if let Some(dscp) = self.dscp {
             dscp.mark(&socket)?;
         }
-        if let Some(listener_address) = listener_address {
+        if let Some(source) = flow.source() {
+            socket.bind(SocketAddr::new(source, 0))?;
+        } else if let Some(listener_address) = listener_address {
             // This fails if the address is not assigned to this host.
             let _ = socket.bind(SocketAddr::new(listener_address.ip(), 0));
         }
@@ -243,9 +252,12 @@ impl Dialer {
             "outgoing SIP connection failed"
         );
         self.context.counters.count_failed(outcome);
+        self.report_end(flow, FlowEnd::ConnectFailed).await;
+    }
 
+    /// Notifies the shard of a connection that was never established.
+    async fn report_end(&self, flow: Flow, reason: FlowEnd) {
         if let Some(inbox) = self.context.shard_inbox(&flow) {
-            let reason = FlowEnd::ConnectFailed;
             // An error means that the node is stopping.
             let _ = inbox.send(StreamInput::Ended { flow, reason }).await;
         }

@@ -121,7 +121,7 @@ impl ConnectionRegistry {
         }
     }
 
-    /// Closes inbound connections whose local address has left this host (FLOWS.md F2.3). The
+    /// Closes connections whose local address has left this host (FLOWS.md F2.3, F6.9). The
     /// kernel would keep them open, and accept writes, for 15 minutes.
     ///
     /// While the node is cut off from most members, it keeps those connections and closes all
@@ -163,8 +163,10 @@ impl ConnectionRegistry {
             let is_inbound = !flow.is_ours();
             let mut disconnect_after_s = DISCONNECT_AFTER_S;
 
-            if is_inbound && let Some(connection) = &flow.connection {
-                let address = connection.local.ip().to_canonical();
+            // An outbound connection names its local address only if that is a virtual IP.
+            let connection = flow.connection.as_ref();
+            let local = connection.map(|connection| connection.local.ip().to_canonical());
+            if let Some(address) = local.filter(|address| !address.is_unspecified()) {
                 let has_address_left = *is_unassigned_by_address
                     .entry(address)
                     .or_insert_with(|| is_unassigned(address));
@@ -177,7 +179,7 @@ impl ConnectionRegistry {
                     continue;
                 }
 
-                if let Some(delay) = delays.get(&flow.listener) {
+                if is_inbound && let Some(delay) = delays.get(&flow.listener) {
                     disconnect_after_s = *delay;
                 }
             }

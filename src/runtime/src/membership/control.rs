@@ -48,8 +48,6 @@ const EXTRA_GOSSIP_TICKS: u64 = 2;
 const MISSING_METADATA_TICKS: u64 = 5;
 /// Ticks between two checks whether the port of a member that is down is closed.
 const PORT_CHECK_TICKS: u64 = 5;
-/// Ticks between two checks whether the addresses of cluster scope are assigned to this host.
-const SHARED_IP_TICKS: u64 = 5;
 /// Ticks between samples of the node's call load.
 const LOAD_TICKS: u64 = 20;
 /// Ticks between DNS lookups of the seeds.
@@ -301,6 +299,7 @@ impl ControlTask {
 
         self.exchange_peer_reports().await;
         self.update_nonce_epoch().await;
+        self.publish_shared_ips().await;
         if self.cluster.is_none() {
             return;
         }
@@ -309,9 +308,6 @@ impl ControlTask {
         self.maintain_links(now);
         self.exchange_metadata(now);
         self.publish_activity().await;
-        if self.ticks.is_multiple_of(SHARED_IP_TICKS) {
-            self.publish_shared_ips().await;
-        }
         if self.joining_until.take_if(|until| *until <= now).is_some() && !self.awaited().is_empty()
         {
             self.publish_view_again().await;

@@ -253,10 +253,15 @@ impl NodeRuntime {
         dialer: Dialer,
     ) -> ShardLauncher<'_> {
         let listener_count = u16::try_from(listeners.len()).unwrap_or(u16::MAX);
+        let virtual_ips = listeners
+            .iter()
+            .map(|listener| Some(listener.shared.as_ref()?.ip))
+            .collect();
+        let local_addresses = LocalAddresses::new(listener_count).with_virtual_ips(virtual_ips);
         ShardLauncher {
             runtime: self,
             tasks: TaskRunner::new(self.tasks.clone(), self.counters.clone()),
-            local_addresses: Arc::new(LocalAddresses::new(listener_count)),
+            local_addresses: Arc::new(local_addresses),
             dialer,
             peer_reports: self.peer_reports.clone(),
             me,

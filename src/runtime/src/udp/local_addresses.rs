@@ -4,7 +4,8 @@
 //!
 //! A number is the listener's index plus a multiple of the listener count, so the index is its
 //! remainder. The multiple is derived from a hash of the address, so an address usually gets the
-//! same number after a restart.
+//! same number after a restart. A listener's virtual IP has the index itself as its number, so that
+//! requests leave from it.
 
 use std::hash::{Hash as _, Hasher as _};
 use std::net::IpAddr;
@@ -22,6 +23,8 @@ const SLOTS: usize = 256;
 #[derive(Debug)]
 pub(crate) struct LocalAddresses {
     listeners: u16,
+    /// The virtual IP of each wildcard listener that has one, by index.
+    virtual_ips: Vec<Option<IpAddr>>,
     /// One hash table of [`SLOTS`] addresses per listener, with linear probing. It stays empty
     /// until the listener's first address. The slot with index `n` gives the multiple `n + 1`,
     /// because the multiple 0 is the plain listener index.
@@ -34,13 +37,31 @@ impl LocalAddresses {
         let rows = vec![Vec::new(); usize::from(listeners)];
         Self {
             listeners,
+            virtual_ips: Vec::new(),
             rows: RwLock::new(rows),
         }
+    }
+
+    /// Sets the listeners' virtual IPs, by index.
+    pub(crate) fn with_virtual_ips(self, virtual_ips: Vec<Option<IpAddr>>) -> Self {
+        Self {
+            virtual_ips,
+            ..self
+        }
+    }
+
+    /// Returns the virtual IP that has this number.
+    fn virtual_ip(&self, number: u16) -> Option<IpAddr> {
+        *self.virtual_ips.get(usize::from(number))?
     }
 
     /// Returns the number of `local` on this listener, or the listener's index if the table is
     /// full.
     pub(crate) fn number(&self, listener: u16, local: IpAddr) -> u16 {
+        if self.virtual_ip(listener) == Some(local) {
+            return listener;
+        }
+
         let number = |slot| self.number_of_slot(listener, slot).unwrap_or(listener);
         let rows = read_locked(&self.rows);
         if let Some(slot) = rows
@@ -71,10 +92,12 @@ impl LocalAddresses {
         number.checked_rem(self.listeners).unwrap_or_default()
     }
 
-    /// Returns the address for a number. Returns `None` for a plain listener index, and for a
-    /// number that only an earlier run of this node assigned.
+    /// Returns the address for a number. Returns `None` for the index of a listener without a
+    /// virtual IP, and for a number that only an earlier run of this node assigned.
     pub(crate) fn address(&self, number: u16) -> Option<IpAddr> {
-        let slot = number.checked_div(self.listeners)?.checked_sub(1)?;
+        let Some(slot) = number.checked_div(self.listeners)?.checked_sub(1) else {
+            return self.virtual_ip(number);
+        };
         let rows = read_locked(&self.rows);
         let row = rows.get(usize::from(self.listener(number)))?;
         *row.get(usize::from(slot))?

@@ -384,8 +384,11 @@ impl WildcardState {
 }
 
 fn is_source_address_gone(error: &io::Error) -> bool {
-    use io::ErrorKind::{AddrNotAvailable, InvalidInput};
-    matches!(error.kind(), AddrNotAvailable | InvalidInput)
+    use io::ErrorKind::{AddrNotAvailable, InvalidInput, NetworkUnreachable};
+    matches!(
+        error.kind(),
+        AddrNotAvailable | InvalidInput | NetworkUnreachable
+    )
 }
 
 #[cfg(test)]

@@ -200,6 +200,24 @@ impl Leg {
         self.on_new_flow(previous.id(), now);
     }
 
+    /// Moves the leg from its outbound connection, which is lost, to the one that replaces it
+    /// (FLOWS.md F6.9). The initial INVITE and the recent ACKs are repeated on it.
+    #[doc(hidden)]
+    pub fn replace_outbound_connection(&mut self, flow: &Flow) {
+        let lost = std::mem::replace(&mut self.dialog.flow, flow.clone());
+        let is_lost = |flow: &Flow| flow.id() == lost.id();
+        self.clients.set_flow(flow, |client| is_lost(&client.flow));
+        self.clients.reroute_acks(is_lost, flow, &mut self.out);
+
+        if let Some(invite) = self.clients.unanswered_initial_invite()
+            && invite.is_sent()
+            && !self.is_cancelled()
+        {
+            self.out.send(flow.clone(), invite.request.clone());
+        }
+        self.out.mark_changed();
+    }
+
     /// Moves the leg to the flow on which the peer has re-registered.
     pub fn move_to_registered_flow(&mut self, flow: &Flow, now: Instant) {
         if self.dialog.flow == *flow {
