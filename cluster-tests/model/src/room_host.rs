@@ -1,8 +1,9 @@
 //! A model of where the participants of one room are mixed (SIP.md S15).
 //!
 //! Three members rank in the order of their numbers. Each member learns of a change by itself, so
-//! their views differ. A member may crash and restart, drain, or be cut off until a heal. A
-//! host that a call cannot reach when it moves keeps a stale copy of the room for a while.
+//! their views differ. A member may crash and restart, drain, give up its rooms before an exit, or
+//! be cut off until a heal. A host that a call cannot reach when it moves keeps a stale copy of the
+//! room for a while.
 
 use std::collections::HashSet;
 
@@ -32,6 +33,8 @@ pub(crate) struct Rules {
 struct Member {
     is_down: bool,
     is_draining: bool,
+    /// It is draining, and gives up its rooms because it is about to exit.
+    is_evacuating: bool,
     is_cut_off: bool,
 }
 
@@ -65,23 +68,23 @@ impl State {
         (OWNERS[call] + usize::from(self.members[OWNERS[call]].is_down)) % MEMBERS
     }
 
-    /// A draining member accepts a room only from a member that knows of the drain.
-    fn accepts(&self, from: usize, host: usize) -> bool {
-        let is_known = self.views[from][host].is_draining;
-        self.reaches(from, host) && (!self.members[host].is_draining || is_known)
+    /// Returns whether `member` knows of no member that is up and not draining.
+    fn sees_all_draining(&self, member: usize) -> bool {
+        let view = self.views[member];
+        view.iter().all(|other| other.is_down || other.is_draining)
     }
 
-    /// Returns whether all calls use one host, which drains only if all other members do.
+    /// Returns whether all calls use one host, which evacuates only if all other members drain.
     fn is_settled(&self) -> bool {
         let is_available = |member: &Member| !member.is_down && !member.is_draining;
         let is_best = |host: usize| {
-            is_available(&self.members[host]) || !self.members.iter().any(is_available)
+            !self.members[host].is_evacuating || !self.members.iter().any(is_available)
         };
         self.hosts[0] == self.hosts[1] && self.hosts[0].is_some_and(is_best)
     }
 
-    /// Returns whether all calls use one host, which their owners reach and see as it is: up and
-    /// not draining.
+    /// Returns whether all calls use one host, which their owners reach and see as up. It may be
+    /// draining, but does not evacuate.
     fn is_healthy(&self) -> bool {
         let Some(host) = self.hosts[0] else {
             return false;
@@ -90,10 +93,10 @@ impl State {
             return false;
         }
 
-        let is_usable = |owner: usize| {
-            self.reaches(owner, host) && self.views[owner][host] == Member::default()
-        };
-        !self.members[host].is_draining && (0..OWNERS.len()).all(|call| is_usable(self.owner(call)))
+        let is_usable =
+            |owner: usize| self.reaches(owner, host) && !self.views[owner][host].is_down;
+        !self.members[host].is_evacuating
+            && (0..OWNERS.len()).all(|call| is_usable(self.owner(call)))
     }
 }
 
@@ -146,17 +149,46 @@ impl Rules {
         state.hosts.contains(&Some(member)) || !self.in_use && state.has_stale_seat[member]
     }
 
+    /// Returns whether `host` accepts the room from a member that does not insist on it. A draining
+    /// member does so only for a room that it serves, and only until it evacuates.
+    fn accepts(self, state: &State, host: usize) -> bool {
+        let member = state.members[host];
+        !member.is_draining || !member.is_evacuating && self.serves(state, host)
+    }
+
     /// Returns the state after a step of this call.
     fn join(self, state: &State, call: usize) -> State {
         let owner = state.owner(call);
+        let view = state.views[owner];
         let kept = state.hosts[call].filter(|host| state.reaches(owner, *host));
-        let mut accepting = self.candidates(state, owner);
-        accepting.retain(|member| state.accepts(owner, *member));
+        let mut reached = self.candidates(state, owner);
+        reached.retain(|member| state.reaches(owner, *member));
+        let is_planned_move = state.hosts[call].is_some_and(|host| view[host].is_draining);
 
-        // Of equal keys the first is chosen. A seat that is kept is in use, so its host serves.
-        let best = accepting.into_iter().min_by_key(|member| {
-            let is_draining = state.views[owner][*member].is_draining;
-            (is_draining, self.stays && !self.serves(state, *member))
+        // The second round insists, and asks only the members that are known to be draining.
+        let rounds = [state.sees_all_draining(owner), true];
+        let best = rounds.into_iter().find_map(|despite_drain| {
+            let mut accepting = reached.clone();
+            accepting.retain(|member| {
+                if despite_drain {
+                    view[*member].is_draining
+                } else {
+                    self.accepts(state, *member)
+                }
+            });
+
+            // A seat that is kept is in use, so its host serves.
+            let is_present = |member: &usize| self.stays && self.serves(state, *member);
+            let present = accepting.iter().copied().find(is_present);
+
+            // The member with the highest number has started last.
+            accepting.retain(|member| despite_drain || !view[*member].is_draining);
+            let new_host = if is_planned_move {
+                accepting.iter().max()
+            } else {
+                accepting.first()
+            };
+            present.or(new_host.copied())
         });
 
         state.with(|next| {
@@ -173,11 +205,13 @@ impl Rules {
     /// Returns whether a host signals the calls of its room.
     fn must_move(self, state: &State, host: usize) -> bool {
         let view = state.views[host];
-        let relieves = |member: usize| view[host].is_draining && !view[member].is_draining;
+        let relieves =
+            |member: usize| state.members[host].is_evacuating && !view[member].is_draining;
         let candidates = self.candidates(state, host).into_iter();
         candidates
             .take_while(|member| *member != host)
-            .filter(|member| state.accepts(host, *member))
+            .filter(|member| state.reaches(host, *member))
+            .filter(|member| state.sees_all_draining(host) || self.accepts(state, *member))
             .any(|member| !self.stays || relieves(member) || self.serves(state, member))
     }
 
@@ -201,7 +235,7 @@ impl Rules {
                 next.views[member][other] = Member {
                     is_down: member != other && !state.reaches(member, other),
                     is_draining: state.members[other].is_draining,
-                    is_cut_off: false,
+                    ..Member::default()
                 };
             }));
         }
@@ -234,10 +268,13 @@ fn faults(state: &State) -> Vec<State> {
 
     let mut next = Vec::new();
     for at in 0..MEMBERS {
-        let mut changes = [state.members[at]; 3];
+        let mut changes = [state.members[at]; 4];
         changes[0].is_draining ^= true;
+        changes[0].is_evacuating = false;
         changes[1].is_cut_off ^= true;
         changes[2].is_down = state.members.iter().all(|member| !member.is_down);
+        changes[3].is_draining = true;
+        changes[3].is_evacuating = true;
         next.extend(changes.map(|member| {
             state.with(|next| {
                 next.members[at] = member;

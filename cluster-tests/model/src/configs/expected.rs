@@ -21,8 +21,22 @@ pub(crate) fn expected(name: &str) -> Expected {
     }
 
     let holds = [
-        "B ", "S kept", "F kept", "W ", "H fixed", "N kept", "N duty", "NW ", "R kept", "E kept",
-        "G kept", "V kept", "P kept", "U kept", "Y kept",
+        "B ",
+        "S kept",
+        "F kept",
+        "W ",
+        "H fixed",
+        "N kept",
+        "N duty",
+        "NW ",
+        "R kept",
+        "E kept",
+        "G kept",
+        "V kept",
+        "P kept",
+        "U kept",
+        "Y kept",
+        "V room kept",
     ];
     if holds.iter().any(|letter| name.starts_with(letter)) {
         Expected::Holds
@@ -113,7 +127,7 @@ const VIOLATIONS: &[(&str, Invariants, usize)] = &[
     ("V room -rebalance", Invariants::STREAM_UNSETTLED, 1_000_000),
     ("V room -in_order", Invariants::STREAM_UNSETTLED, 1_000_000),
     ("V room -stays", Invariants::NEEDLESS_MOVE, 1_000_000),
-    ("V room -in_use", Invariants::NEEDLESS_MOVE, 1_000_000),
+    ("V room -in_use", Invariants::NEEDLESS_MOVE, 1_048_143),
     ("P -initiative", Invariants::FALSE_CDR, 200_000),
     ("P -contact", Invariants::FALSE_CDR, 200_000),
     ("P -lineage", Invariants::ROLLED_BACK, 200_000),
