@@ -79,8 +79,8 @@ pub mod wire;
 mod work_queue;
 
 pub use api::{
-    Connectivity, ConnectivityMut, Gauges, Owned, OwnedMut, Persistence, RecordStatus, Records,
-    Routing, Setup, SetupMut, TableSizes,
+    Connectivity, ConnectivityMut, Gauges, Outage, Owned, OwnedMut, Persistence, RecordStatus,
+    Records, Routing, Setup, SetupMut, TableSizes,
 };
 pub use dispatch::Cluster;
 pub use owner::{Fork, Reconciled};

@@ -10,6 +10,7 @@ use callring_base::error::{OriginateError, SignalError};
 use callring_base::ids::{CallId, MemberId, NodeId, Version};
 use callring_base::quota::Net;
 use callring_base::time::Duration;
+use callring_cluster::Outage;
 use serde::{Deserialize, Serialize};
 
 use super::{DutySummary, MissingRegistration, SourcesSummary, UserFilter, UserSummary};
@@ -60,6 +61,9 @@ pub enum ControlRequest {
     /// Returns the shard's [`Coverage`], and pings these members.
     #[doc(hidden)]
     Coverage(Vec<NodeId>),
+    /// Returns the [`Outage`] of this member, and pings it.
+    #[doc(hidden)]
+    Outage(NodeId),
 }
 
 /// What decides whether a list that was collected from the members is complete.
@@ -168,6 +172,9 @@ pub enum ControlResponse {
     /// For [`ControlRequest::Coverage`].
     #[doc(hidden)]
     Coverage(Coverage),
+    /// For [`ControlRequest::Outage`]. It is `None` unless the member is unreachable.
+    #[doc(hidden)]
+    Outage(Option<Outage>),
 }
 
 /// The state of a call, as `callring calls` shows it.

@@ -29,6 +29,7 @@ mod listing;
 mod locks;
 mod no_allocation;
 mod originate;
+mod outage;
 mod outbound;
 mod owner_failure;
 mod panics;

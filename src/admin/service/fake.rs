@@ -156,6 +156,7 @@ fn shard(name: &str, request: &ControlRequest) -> ControlResponse {
         }),
         ControlRequest::Coverage(_) => ControlResponse::Coverage(Coverage::default()),
         ControlRequest::Sources(_) => ControlResponse::Sources(Default::default()),
+        ControlRequest::Outage(_) => ControlResponse::Outage(None),
         ControlRequest::Ban { seconds, .. } => ControlResponse::Banned(*seconds > 0),
         ControlRequest::OriginateOnce { .. } => {
             ControlResponse::OriginatedOnce(Err(OriginateError::NotAcceptingCalls))

@@ -4,11 +4,21 @@ use callring_base::ids::{CallId, MemberId, NodeId};
 use callring_base::limits::T1;
 use callring_base::minority::MinorityPolicy;
 use callring_base::time::{Duration, Instant};
+use serde::{Deserialize, Serialize};
 
 use crate::context::{ClusterContext, ClusterTimer, MemberShard};
 use crate::dispatch::Cluster;
 use crate::view::MemberState;
 use crate::wire::Members;
+
+/// The time for which a member has responded neither on its link nor through a third member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Outage {
+    /// For how long a reply has been due.
+    pub duration: Duration,
+    /// Whether the member's host has reported that its cluster port is closed.
+    pub is_port_closed: bool,
+}
 
 /// Which members respond to this one, and whether they are the majority. The table in
 /// `context/mod.rs` defines the predicates.
@@ -88,6 +98,23 @@ impl<HeldOutput> Connectivity<'_, HeldOutput> {
         let is_silent = self.cx.is_cut_off(first) || self.cx.is_cut_off(shard);
 
         (self.cx.view().is_live(member) && is_linked && !is_silent).then_some(member)
+    }
+
+    /// Returns the outage of the member on `node`, if one of its shards is unreachable (rule 35).
+    #[must_use]
+    pub fn outage(&self, node: NodeId, now: Instant) -> Option<Outage> {
+        let member = self.cx.view().node(node)?.id;
+        let detector = &self.cx.detector;
+        let due_since = detector
+            .silent()
+            .filter(|shard| shard.member == member && self.cx.is_cut_off(*shard))
+            .filter_map(|shard| detector.due_since(shard))
+            .min()?;
+
+        Some(Outage {
+            duration: now.since(due_since),
+            is_port_closed: self.cx.is_port_closed(member),
+        })
     }
 
     /// Returns the members that are down, but may be the majority on the other side of a partition.

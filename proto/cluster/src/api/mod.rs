@@ -14,7 +14,7 @@ mod store;
 
 use callring_base::ids::CallId;
 use callring_base::time::{Duration, Instant};
-pub use connectivity::{Connectivity, ConnectivityMut};
+pub use connectivity::{Connectivity, ConnectivityMut, Outage};
 pub use owned::{Owned, OwnedMut};
 pub use records::{Gauges, RecordStatus, Records};
 pub use routing::Routing;

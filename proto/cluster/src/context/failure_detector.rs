@@ -373,13 +373,15 @@ impl FailureDetector {
         contact.is_some_and(|contact| contact.due_since.is_some())
     }
 
+    /// Returns since when `shard` has owed a reply.
+    pub(crate) fn due_since(&self, shard: MemberShard) -> Option<Instant> {
+        self.contacts.get(&shard)?.due_since
+    }
+
     /// Returns whether `shard` has owed a reply for `span`.
     pub(crate) fn is_overdue(&self, shard: MemberShard, span: Duration, now: Instant) -> bool {
-        let since = self
-            .contacts
-            .get(&shard)
-            .and_then(|contact| contact.due_since);
-        since.is_some_and(|since| now.since(since) >= span)
+        self.due_since(shard)
+            .is_some_and(|since| now.since(since) >= span)
     }
 
     /// Returns whether `shard` has yet to prove, in this grace period, that it is alive

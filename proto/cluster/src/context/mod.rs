@@ -415,10 +415,15 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
         self.view().is_gone(member) || self.is_cut_off(self.topology.shard_of(member, key))
     }
 
+    /// Returns whether the host of `member` has reported that its cluster port is closed.
+    pub(crate) fn is_port_closed(&self, member: MemberId) -> bool {
+        self.majority.port_closed.contains(&member)
+    }
+
     /// Returns whether `shard` is silent and has no indirect path. A search for one is awaited
     /// unless the member's port is closed.
     pub(crate) fn is_cut_off(&self, shard: MemberShard) -> bool {
-        let is_closed = || self.majority.port_closed.contains(&shard.member);
+        let is_closed = || self.is_port_closed(shard.member);
         self.detector.is_silent(shard)
             && !self.paths.is_proven(shard)
             && (!self.paths.is_searching(shard) || is_closed())

@@ -69,6 +69,12 @@ impl Shard {
                 ControlResponse::Banned(self.cx.admission().apply_operator_ban(net, seconds, now))
             }
             ControlRequest::Coverage(nodes) => ControlResponse::Coverage(self.coverage(nodes, now)),
+            ControlRequest::Outage(node) => {
+                // A shard without records sends no heartbeats, and would not notice a failure.
+                let cluster = &mut self.cx.cluster;
+                cluster.connectivity_mut().ping(node, position_key(0), now);
+                ControlResponse::Outage(cluster.connectivity().outage(node, now))
+            }
             ControlRequest::Call(key) => {
                 let cx = &self.cx;
                 let calls = &self.calls;

@@ -41,6 +41,7 @@ impl NodeRuntime {
             | ControlRequest::Calls(_)
             | ControlRequest::Users(_)
             | ControlRequest::Coverage(_)
+            | ControlRequest::Outage(_)
             | ControlRequest::Sources(_) => None,
         };
 
@@ -52,6 +53,7 @@ impl NodeRuntime {
             | ControlRequest::Summary
             | ControlRequest::Sources(_)
             | ControlRequest::Coverage(_)
+            | ControlRequest::Outage(_)
             | ControlRequest::Ban { .. } => QUERY_TIMEOUT,
             ControlRequest::Calls(_) | ControlRequest::Users(_) => SEARCH_TIMEOUT,
         };
