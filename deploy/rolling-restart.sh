@@ -10,9 +10,13 @@ Usage: callring-rolling-restart [OPTION]... [HOST]...
 Restarts callring on each HOST in turn, or on this machine if there is none. Before and after
 each restart, it waits until all members are alive and all calls have their replicas.
 
+A node with audio streams or conference rooms is drained first, until they end or --timeout has
+passed. The rest then move to a node that has been restarted. No such node exists at the start,
+so the member with the fewest streams goes first.
+
   --restart COMMAND   what to run on each host (default: systemctl restart callring)
   --ssh COMMAND       how to run a shell command on a host (default: ssh)
-  --timeout SECONDS   how long each wait may take (default: 120)
+  --timeout SECONDS   how long each wait may take (default: 300)
 
 Exits with 0 if every node has restarted, 1 at the first failure, and 2 for a usage error.
 END
@@ -51,10 +55,12 @@ cluster_is_ready() { # MINIMUM-MEMBERS INCARNATION-THAT-MUST-BE-GONE
         problem="the node does not respond"
         return 1
     fi
-    problem=$(printf '%s' "$report" | jq -rs --argjson minimum "$1" --arg old "$2" '
+    problem=$(printf '%s' "$report" | jq -rs --argjson minimum "$1" --arg old "$2" \
+        --arg drained "$has_drained" '
         .[0] as $status
         | [.[1][] | select(.state != "left")] as $members
-        | [$members[] | select(.state != "alive" or .draining or .calls_owned == null)] as $absent
+        | [$members[] | select(.state != "alive" or .calls_owned == null
+            or (.draining and ($drained == "" or .name != $status.name)))] as $absent
         | ($members[] | select(.name == $status.name) | .incarnation | tostring) as $incarnation
         | if $incarnation == $old then "the node has not restarted"
           elif $absent != [] then "down or draining: \($absent | map(.name) | join(", "))"
@@ -78,6 +84,41 @@ node_can_stop() {
     cluster_is_ready "$members" "" && problem=$(on_host "$callring safe-to-stop" 2>&1)
 }
 
+# Sets $streams to one line for each audio stream and room participant at the host, and
+# $stream_count to their number. The count is empty if the host is an edge node or the only member,
+# because waiting for its streams would gain nothing.
+find_streams() {
+    problem="the node cannot list the audio streams"
+    report=$(on_host "$callring status --json && $callring members --json &&
+        $callring calls --json --limit 10000") || return 1
+    streams=$(printf '%s' "$report" | jq -rs '
+        .[0].name as $name
+        | [.[1][] | select(.state == "alive" and .role != "edge") | .name] as $hosts
+        | if $hosts == [$name] or all($hosts[]; . != $name) then "exempt"
+          else .[2][] | .key as $key | .streams[]? | select(.member == $name)
+              | "  call \($key), leg \(.leg): \(.url)"
+          end') || return 1
+    stream_count=
+    [ "$streams" = exempt ] || stream_count=$(printf '%s' "$streams" | grep -c . || true)
+}
+
+wait_for_streams() {
+    wait_until "not restarted" find_streams
+    [ "${stream_count:-0}" -gt 0 ] || return 0
+
+    echo "$label: waiting up to $timeout s for audio streams and room participants: $stream_count"
+    printf '%s\n' "$streams" | sed '21s/.*/  .../; 21q'
+    has_drained=1
+    on_host "$callring drain --timeout $timeout" ||
+        echo "$label: the remaining streams and rooms move to another node"
+}
+
+# A node that was drained but not restarted must accept calls again.
+cancel_drain() {
+    [ -z "$has_drained" ] || on_host "$callring undrain" ||
+        echo "$label: cannot cancel the drain; if the node runs, use callring undrain there" >&2
+}
+
 wait_until() { # FAILURE-MESSAGE COMMAND...
     message=$1 deadline=$(($(date +%s) + timeout))
     shift
@@ -87,7 +128,7 @@ wait_until() { # FAILURE-MESSAGE COMMAND...
     done
 }
 
-restart='systemctl restart callring' ssh=ssh timeout=120
+restart='systemctl restart callring' ssh=ssh timeout=300
 while [ $# -gt 0 ]; do
     case $1 in
     -h | --help) usage && exit ;;
@@ -119,13 +160,41 @@ for host in "$@"; do
         fail 1 "${host:-this machine}: no node responds; nothing was restarted: $problem"
 done
 
-members=1
+# $first is set if a later member has fewer streams than the first one.
+members=1 has_drained='' first='' fewest=''
+for host in "$@"; do
+    [ "$fewest" != 0 ] || break
+    label=${host:-this machine}
+    find_callring || fail 1 "$label: not restarted: $problem"
+    wait_until "not restarted" cluster_is_ready "$members" ""
+    wait_until "not restarted" find_streams
+    if [ -z "$fewest" ]; then
+        fewest=$stream_count
+    elif [ -n "$stream_count" ] && [ "$stream_count" -lt "$fewest" ]; then
+        first=$host fewest=$stream_count
+    fi
+done
+if [ -n "$first" ]; then
+    echo "$first: goes first, because it has the fewest audio streams and room participants"
+    for host in "$@"; do
+        shift
+        [ "$host" = "$first" ] || set -- "$@" "$host"
+    done
+    set -- "$first" "$@"
+fi
+
+trap cancel_drain EXIT
+trap 'exit 1' HUP INT TERM
 for host in "$@"; do
     label=${host:-this machine}
     find_callring || fail 1 "$label: not restarted: $problem"
     wait_until "not restarted" node_can_stop
+    wait_for_streams
+    # Another member may have failed during the wait.
+    [ -z "$has_drained" ] || wait_until "not restarted" node_can_stop
     echo "$label: restarting"
     on_host "$restart" || fail 1 "$label: \"$restart\" failed"
     wait_until "the cluster has not recovered" cluster_is_ready "$members" "$incarnation"
+    has_drained=''
     echo "$label: restarted; members alive: $members"
 done

@@ -95,8 +95,9 @@ spec:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
                 matchLabels: {app: callring}
-      # Longer than preStop and SIGTERM need to hand the calls over.
-      terminationGracePeriodSeconds: 30
+      # Longer than preStop and SIGTERM need to hand the calls over, and to wait up to 300 s for
+      # audio streams and conference rooms.
+      terminationGracePeriodSeconds: 330
       # The node's user needs no admin token on the host's loopback. Its ID is therefore not 65534,
       # which many other programs and pods use.
       securityContext:

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::admin::api::{Draining, SafeToStop};
 use crate::admin::{Client, ClientError};
-use crate::config::Env;
+use crate::config::{Env, STREAM_TIMEOUT};
 use bytes::Bytes;
 
 use super::{Failure, Outcome, Query, output};
@@ -17,6 +17,8 @@ use super::{Failure, Outcome, Query, output};
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often progress is printed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// Replaces [`REPORT_INTERVAL`] while only audio streams are left, which can take minutes.
+const STREAM_REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// The longest time that a node needs after its last call to announce its leave and exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 const EMPTY_BODY: Bytes = Bytes::from_static(b"{}");
@@ -100,12 +102,16 @@ pub(super) fn leave(LeaveArgs { hang_up, query }: &LeaveArgs, env: &Env) -> Outc
     // first.
     let before: SafeToStop = client.get("/v1/safe-to-stop")?;
     let mut state: Draining = client.post(path, EMPTY_BODY)?;
-    let limit = Duration::from_secs(state.stop_timeout_s) + EXIT_TIMEOUT;
+    let handover = Duration::from_secs(state.stop_timeout_s);
+    let mut limit = handover + EXIT_TIMEOUT;
 
     // The node has left once it stops responding.
     while let Some(next) = poll(&client)? {
         progress.report(&next);
         state = next;
+        if state.streams_left > 0 {
+            limit = handover.max(STREAM_TIMEOUT) + EXIT_TIMEOUT;
+        }
         if progress.since.elapsed() >= limit {
             return Err(Failure(format!(
                 "{}: still running {} s after the request to leave",
@@ -136,12 +142,16 @@ fn poll(client: &Client) -> Result<Option<Draining>, ClientError> {
     }
 }
 
-/// Returns whether the node has no calls, registrations, audio streams or connections left.
-fn is_done(state: &Draining) -> bool {
+/// Returns whether the node has no calls, registrations or connections left.
+fn is_handed_over(state: &Draining) -> bool {
     let owned = state.calls_owned + state.registrations_left;
     // A shard that did not respond may own calls that are not counted.
     let are_counts_complete = state.shards_unresponsive == 0;
-    owned == 0 && state.streams_left == 0 && state.connections_left == 0 && are_counts_complete
+    owned == 0 && state.connections_left == 0 && are_counts_complete
+}
+
+fn is_done(state: &Draining) -> bool {
+    is_handed_over(state) && state.streams_left == 0
 }
 
 /// Describes what a draining node still has to hand over or close.
@@ -164,7 +174,10 @@ fn describe_remaining(state: &Draining) -> String {
     }
     if state.streams_left > 0 {
         let plural = if state.streams_left == 1 { "" } else { "s" };
-        text.push_str(&format!(", {} audio stream{plural}", state.streams_left));
+        text.push_str(&format!(
+            ", {} audio stream{plural} to bots or rooms",
+            state.streams_left
+        ));
     }
     if state.shards_unresponsive > 0 {
         text.push_str(&format!(
@@ -175,7 +188,7 @@ fn describe_remaining(state: &Draining) -> String {
     text
 }
 
-/// Prints a drain's progress to stderr, once a second until it is complete.
+/// Prints a drain's progress to stderr until it is complete.
 struct Progress {
     since: Instant,
     last_report: Option<Report>,
@@ -205,13 +218,21 @@ impl Progress {
         let mut line = format!("{}: {}", state.name, describe_remaining(state));
         if let Some(previous) = self.last_report {
             let span = now - previous.at;
-            if span < REPORT_INTERVAL {
+            let is_waiting_for_streams = is_handed_over(state) && previous.calls_owned == 0;
+            let interval = if is_waiting_for_streams {
+                STREAM_REPORT_INTERVAL
+            } else {
+                REPORT_INTERVAL
+            };
+            if span < interval {
                 return;
             }
 
-            let handed = previous.calls_owned.saturating_sub(state.calls_owned);
-            let per_second = u128::from(handed) * 1_000 / span.as_millis().max(1);
-            line.push_str(&format!(", {per_second} calls per second"));
+            if !is_waiting_for_streams {
+                let handed = previous.calls_owned.saturating_sub(state.calls_owned);
+                let per_second = u128::from(handed) * 1_000 / span.as_millis().max(1);
+                line.push_str(&format!(", {per_second} calls per second"));
+            }
         }
 
         output::note(&line);

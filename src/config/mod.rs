@@ -86,6 +86,9 @@ pub use crate::cdr::CdrConfig;
 pub use crate::registrar::config::UsersFile;
 use crate::trace::TraceConfig;
 
+/// How long a stop waits for audio streams and rooms, unless `stop_timeout_s` is set.
+pub(crate) const STREAM_TIMEOUT: Duration = Duration::from_secs(300);
+
 /// The full example with every key and its default, which `callring config example` prints.
 pub const EXAMPLE: &str = include_str!("../../deploy/callring.toml");
 
@@ -111,8 +114,10 @@ pub struct Config {
     pub role: Role,
     /// The number of shards (worker threads); `None` means one per core.
     pub shards: Option<u16>,
-    /// The time limit for a graceful stop.
+    /// The time limit for the handover in a graceful stop.
     pub stop_timeout: Duration,
+    /// The time for which a graceful stop waits for audio streams and rooms.
+    pub(crate) stream_timeout: Duration,
     /// The log filter, unless a flag or the environment overrides it: a level, or
     /// `target=level,..`.
     pub log_level: String,

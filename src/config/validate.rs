@@ -78,6 +78,7 @@ pub(super) fn validate(
         .filter_map(|certificate| certificate.validate(&mut check.problems))
         .unzip();
 
+    let stop_timeout = Duration::from_secs(node::STOP_TIMEOUT_S.value(check, raw));
     let config = Config {
         admin_loopback: raw_admin.loopback(&admin),
         api: RawAdmin::api(raw).validate_api(&name, pki, check),
@@ -98,7 +99,11 @@ pub(super) fn validate(
         weight: node::WEIGHT.value(check, raw),
         role: validate_role(check, raw, has_pki),
         shards: node::SHARDS.value_if_given(check, raw),
-        stop_timeout: Duration::from_secs(node::STOP_TIMEOUT_S.value(check, raw)),
+        stop_timeout,
+        stream_timeout: match node::STOP_TIMEOUT_S.given(raw) {
+            Some(_) => stop_timeout,
+            None => super::STREAM_TIMEOUT,
+        },
         certificates,
         certificate_keys,
         dscp: keys::sip::DSCP.value(raw),

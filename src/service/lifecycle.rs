@@ -27,6 +27,7 @@ use tracing::{info, warn};
 
 use super::flags::Settings;
 use super::reload::{self, ConfigSource};
+use super::stream_wait::{self, StreamWait};
 use super::{Executable, admin_access, credentials, log, startup_check, systemd};
 use crate::admin::{Access, AdminHandler, NodeInfo, Starting, serve_on};
 use crate::api::service::Remotes;
@@ -195,6 +196,7 @@ async fn run_node(
         settings: for_members(listed.settings.clone(), &node),
     };
     let limit_s = config.stop_timeout.as_secs();
+    let stream_wait = StreamWait::new(config);
     let api_url = remotes.serve(&node, &streams);
     let admin_handler = AdminHandler::open(&node, info).with_streams(&node, streams.clone());
 
@@ -247,7 +249,9 @@ async fn run_node(
 
     // The admin interface stays up to the end, so that the drain can be monitored.
     let handover = async {
-        if let Err(timeout) = node.stop_after_streams(&|| streams.host.count()).await {
+        // The deadline depends on whether the node was draining before the stop.
+        let waiting = stream_wait::run(&node, &streams, stream_wait.deadline(&node));
+        if let Err(timeout) = node.stop_after(waiting).await {
             warn!("{timeout}; other members take over the calls that they have replicas of");
         }
         drop(admin_stop);

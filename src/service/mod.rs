@@ -8,6 +8,7 @@ mod lifecycle;
 pub(crate) mod log;
 mod reload;
 mod startup_check;
+mod stream_wait;
 mod systemd;
 
 use std::io::{ErrorKind, Write as _};

@@ -52,6 +52,14 @@ pub(super) fn stopping() {
     notify(&[NotifyState::Stopping]);
 }
 
+/// Shows `status`, and keeps systemd from killing the stopping node for the next 20 s.
+pub(super) fn extend_stop(status: &str) {
+    notify(&[
+        NotifyState::ExtendTimeoutUsec(20_000_000),
+        NotifyState::Status(status),
+    ]);
+}
+
 fn notify(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
         warn!(

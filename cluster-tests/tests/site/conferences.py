@@ -90,11 +90,14 @@ async def host_of(site, size):
     return await until("the room has one host", find)
 
 
-async def leaves(site, host, size):
-    async def has_moved():
-        return await host_of(site, size) is not host
-
-    await until(f"the room has left {host.name}", has_moved)
+async def restart(site, host, size):
+    """Restarts a room's host, which moves the room."""
+    if site.holder is host:
+        site.move_to(next(one for one in site.living() if one is not host))
+    await host.leave()
+    assert await host_of(site, size) is not host
+    host.start()
+    await site.meet()
 
 
 async def stays(site, host, size):
@@ -134,6 +137,7 @@ async def enter(studio, app, hz, law=0, via=None, **options):
 async def open_studio(site, **options):
     app = Puppet()
     site.api = 'listen = "127.0.0.1:8443"'
+    site.stop_timeout_s = 1  # The rooms outlast every stop.
     settings = f'{app.table}, {PATIENT}, hold = "hold.wav"'
     return app, await Studio(site).open(settings, SOUNDS, **options)
 
@@ -147,7 +151,7 @@ except callring.ApiError as error: print(error.status)"""
 
 
 async def failover(site):
-    """A recorded room with a coach and a muted participant survives a drain and each kill."""
+    """A recorded room with a coach and a muted participant survives a restart and each kill."""
     app, studio = await open_studio(site)
     caller = await enter(studio, app, CALLER, record=True)
     agent = await enter(studio, app, AGENT, law=8)
@@ -169,13 +173,8 @@ async def failover(site):
     await site.meet()
     assert await host_of(site, 4) is host
 
-    async def drain():
-        assert await host.command("drain", "--timeout", "60")
-        await leaves(site, host, 4)
-
-    await interrupt("drain", expected, drain)
+    await interrupt("restart", expected, partial(restart, site, host, 4))
     second = await host_of(site, 4)
-    assert await host.command("undrain")
     await stays(site, second, 4)
 
     await interrupt("host killed", expected, partial(kill, second))
@@ -262,7 +261,7 @@ async def options(site):
         ]
 
     await until("the bot receives all", partial(bot_gets_all, 0))
-    assert await (await host_of(site, 3)).command("drain", "--timeout", "60")
+    await restart(site, await host_of(site, 3), 3)
     await until("the bot is resumed", partial(bot_gets_all, 1))
     assert "callring_resumed" in bot.messages("start", 1)[0]["start"]["customParameters"]
     assert not bot.messages("stop")
@@ -327,8 +326,7 @@ async def recording_actions(site):
     expert = await enter(studio, app, EXPERT, record=True)
     await all_receive(each_other(*calls, expert))
     host = await host_of(site, 3)
-    assert await host.command("drain", "--timeout", "60")
-    await leaves(site, host, 3)
+    await restart(site, host, 3)
     await speak()
     await expert.end()
     await all_receive(each_other(*calls))

@@ -153,6 +153,8 @@ class Site:
         # The keys of [api], if the nodes have that listener.
         self.api = ""
         self.shards = 2
+        # None leaves the setting at its default.
+        self.stop_timeout_s = 60
         # Returns a node's configuration.
         self.configuration = configuration
         self.libraries = Path(binary).parent.parent
@@ -249,9 +251,10 @@ def configuration(site, name, role, address, seeds, virtual):
     listeners = [f'{{ listen = "{by}://{door}:{port}", {more[by]} }}' for by, port in PORTS.items()]
     listeners += [f'{{ listen = "udp://[fd00::{name[1:]}]:5060"{site.six} }}'] * (site.six is not None)
     routes = f'{{ match = {{ uri = "^sip:(far[^@]*)@" }}, to = ["sip:$1@{site.far}"]{site.routed} }}, {{ to = ["registered"] }}'
+    stop_timeout = f", stop_timeout_s = {site.stop_timeout_s}" if site.stop_timeout_s else ""
     registrar = 'registrar = { domains = ["example.com"], users = "users" }'
     return f"""
-        node = {{ name = "{name}", role = "{role}", shards = {site.shards}, stop_timeout_s = 60{site.own.get(name, "")} }}
+        node = {{ name = "{name}", role = "{role}", shards = {site.shards}{stop_timeout}{site.own.get(name, "")} }}
         cluster = {{ listen = "{address}:7060", seeds = {[f"{seed}:7060" for seed in seeds]}, pki = "pki" }}
         sip = {{ certificates = ["sip"], listener = [{", ".join(listeners)}]{site.further} }}
         limits = {{ {site.limits} }}

@@ -88,6 +88,7 @@ async def start(site: Site) -> list[Node]:
 
 async def kill(site: Site) -> None:
     """A kill is followed by the handover from one survivor to the other."""
+    site.stop_timeout_s = 1  # The room outlasts the stop.
     host, survivor, drained = await start(site)
     host.kill()
     await until("the lists are complete again", partial(is_complete, survivor))

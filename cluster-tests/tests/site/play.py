@@ -54,6 +54,7 @@ import pbx_phones
 import pbx_site
 import peer_profiles
 import places
+import planned_stops
 import prompts
 import readiness
 import recipes
@@ -91,6 +92,7 @@ SCENES.update({**conferences.SCENES, **leg_audio.SCENES, **twiml.SCENES})
 SCENES.update({**twiml_accounts.SCENES, **twiml_conferences.SCENES, **twiml_storage.SCENES})
 SCENES.update(twiml_limits.SCENES)
 SCENES.update({**addresses.SCENES, **lists.SCENES, **readiness.SCENES})
+SCENES.update(planned_stops.SCENES)
 SCENES.update(speech.SCENES)
 SCENES.update({**diagnoses.SCENES, **shell_calls.SCENES})
 SCENES.update(monitoring.SCENES)

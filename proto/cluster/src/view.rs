@@ -147,6 +147,10 @@ pub struct Metadata {
     pub config_hash: u64,
     /// The approximate number of calls that it owns.
     pub load: u32,
+    /// When its process started, in ms since the Unix epoch, or `None` if its release does not
+    /// advertise that. It only ranks the hosts for audio that must move (SIP.md S12).
+    #[serde(skip)]
+    pub started_ms: Option<u64>,
     /// It has taken over calls from a draining member, and has yet to notify their endpoints.
     #[serde(rename = "telling")]
     pub is_notifying_endpoints: bool,
@@ -177,6 +181,7 @@ impl Default for Metadata {
             shards: 1,
             config_hash: 0,
             load: 0,
+            started_ms: None,
             is_notifying_endpoints: false,
             recovery: RecoveryState::NoStore,
             shared_ips: Vec::new(),

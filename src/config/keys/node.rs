@@ -75,7 +75,8 @@ declare_keys! {
     /// The maximum time for handing calls over after SIGTERM or `callring leave`, in seconds
     /// ({range}). The node then leaves, and other members take over the remaining calls. A second
     /// signal stops it immediately. systemd's `TimeoutStopSec` must be at least 8 seconds longer.
-    /// Default: {default}.
+    /// It also limits the wait for audio streams and conference rooms, which is 300 seconds if this
+    /// is not set. Default: {default}.
     const STOP_TIMEOUT_S: Key<Number> = Key::number("stop_timeout_s", 1..=3_600, || 10);
 
     /// The log level: "error", "warn", "info", "debug", "trace", "off", or a comma-separated list

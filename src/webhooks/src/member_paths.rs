@@ -166,15 +166,6 @@ impl MemberPaths {
         paths.entry(to).or_default().clone()
     }
 
-    /// Starts to look for another path, because the direct link has reported an error.
-    pub fn search_for_path(&self, node: &Node, to: NodeId) {
-        start_search(node, to, &self.path(node, to));
-    }
-
-    pub fn is_indirect(&self, node: &Node, to: NodeId) -> bool {
-        self.path(node, to).borrow().witness.is_some()
-    }
-
     /// Sends a request on the current path. After an error, a retry may find another path.
     pub async fn query(
         &self,

@@ -20,6 +20,17 @@ scenarios! {
             "stream-vanished-caller" => caller_without_rtp_is_probed_before_its_stream_ends,
         }
 
+        mod planned_stops {
+            "stop-stall" => short_stall_and_moved_address_resume_no_stream,
+            "stop-default" => stop_waits_for_a_conversation_by_default,
+            "stop-drained-room" => draining_host_keeps_its_room_until_it_ends,
+
+            mod jq {
+                "stop-rolling-stream" => rolling_restart_moves_a_stream_once,
+                "stop-rolling-room" => rolling_restart_moves_a_room_once,
+            }
+        }
+
         mod pipecat {
             mod chromium {
                 "stream-pipecat-chromium" => bot_echoes_audio_after_each_failure,

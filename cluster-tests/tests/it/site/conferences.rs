@@ -1,7 +1,7 @@
 //! Conference rooms.
 
 scenarios! {
-    "conference-failover" => recorded_room_survives_a_drain_and_each_failure,
+    "conference-failover" => recorded_room_survives_a_restart_and_each_failure,
     "conference-recording-actions" => room_recording_is_paused_resumed_and_stopped,
     "conference-without-code" => dialled_user_selects_a_room_with_a_pin,
     "conference-wrong-pins" => wrong_pins_are_limited_across_calls_and_nodes,

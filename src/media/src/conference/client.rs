@@ -4,6 +4,9 @@
 //! alike, and the host is the first that *serves* it, which means that calls have lately used its
 //! seats there. A room that no member serves goes to the first that accepts it.
 //!
+//! A draining member keeps the rooms that it serves, and accepts no others. The rooms that it still
+//! has when it stops go to the member that started last.
+//!
 //! A room can end up at two members, as after a partition. [`rebalance`] then moves the
 //! participants to the member that ranks first.
 //!
@@ -17,120 +20,136 @@ use std::time::Duration;
 use callring_apps::conference::{Exit, JoinError, ROOM_FULL, RoomKey, host_rank};
 use callring_proto::app::{BoxError, TaskRun};
 use callring_proto::base::ids::{CallId, NodeId};
-use callring_proto::cluster::view::Role;
+use callring_proto::base::sort::DynSort as _;
+use callring_proto::cluster::view::{Role, View};
 use callring_runtime::node::Node;
 use callring_runtime::util::{JoinSetExt as _, spawn};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::host::{Join, Presence, RoomReply, RoomRequest, is_draining};
+use super::host::{DespiteDrain, Join, Presence, RoomReply, RoomRequest};
 use crate::stream::Streams;
 use crate::stream::client::{
-    CANDIDATES_MAX, Placement, StreamHandle, hosting_service, report_refusal, request,
+    CANDIDATES_MAX, Placement, StreamHandle, hosting_service, is_stopping, newest_first,
+    report_refusal, request,
 };
 use crate::stream::host::{HostReply, HostRequest};
 
 /// The interval at which a host checks whether a room must move.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// How often within [`CHECK_INTERVAL`] a host checks whether it is draining.
-const DRAIN_CHECKS: u32 = 5;
 /// The time in which the participants of a lost host reach the next.
 const RESUME_TIME: Duration = Duration::from_secs(3);
 /// How often an exit waits for [`RESUME_TIME`] while a member does not respond.
 const EXIT_WAITS_MAX: usize = 5;
 
+/// How readily a member is given a room. The variants are in the order of preference.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Availability {
+    Available,
+    /// It keeps a room that it serves, and gets another only if no available member accepts that.
+    Draining,
+    /// It is this member, which the others do not ask for the room.
+    LastResort,
+}
+
 /// A member that may host a room.
 #[derive(Clone, Copy)]
 struct Candidate {
     host: NodeId,
-    /// Whether it gets the room only if no other member accepts it.
-    is_draining: bool,
+    availability: Availability,
 }
 
 /// Returns the members that may host a room, in order.
-fn candidates(node: &Node, app: &str, room: &str) -> Vec<Candidate> {
-    let view = node.view();
-    // `known` means that the member's `meta` comes from its current incarnation.
-    let members = view
-        .live()
-        .filter(|member| member.known && member.meta.role == Role::Member);
-    let mut hosts = Vec::from_iter(members.map(|member| Candidate {
-        host: member.id.node,
-        is_draining: member.meta.draining,
-    }));
-    hosts.sort_by_cached_key(|candidate| {
-        (
-            candidate.is_draining,
-            host_rank((app, room), candidate.host),
-        )
-    });
-    hosts.truncate(CANDIDATES_MAX);
+fn candidates(view: &View, app: &str, room: &str) -> Vec<Candidate> {
+    let mut all = Vec::new();
+    for availability in [Availability::Available, Availability::Draining] {
+        // `known` means that the member's `meta` comes from its current incarnation.
+        let members = view
+            .live()
+            .filter(|member| member.known && member.meta.role == Role::Member)
+            .filter(|member| member.meta.draining == (availability == Availability::Draining));
+        let mut hosts = Vec::from_iter(members.map(|member| member.id.node));
+        hosts.sort_by_cached_key(|host| host_rank((app, room), *host));
+        hosts.truncate(CANDIDATES_MAX);
+        all.extend(
+            hosts
+                .into_iter()
+                .map(|host| Candidate { host, availability }),
+        );
+    }
 
-    // This member is always a candidate. Marking it as draining makes it the last resort.
-    if hosts.iter().all(|candidate| candidate.host != view.me.node) {
-        hosts.push(Candidate {
+    if all.iter().all(|candidate| candidate.host != view.me.node) {
+        all.push(Candidate {
             host: view.me.node,
-            is_draining: true,
+            availability: Availability::LastResort,
         });
     }
-    hosts
+    all
+}
+
+fn has_available(candidates: &[Candidate]) -> bool {
+    candidates
+        .iter()
+        .any(|candidate| candidate.availability == Availability::Available)
 }
 
 /// Asks a member whether it has a room. Returns `None` if it would not accept the room.
-/// A member that is draining accepts only if the `candidate` is marked as draining too.
-async fn probe(streams: &Streams, candidate: Candidate, app: &str, room: &str) -> Option<Presence> {
-    let Candidate { host, is_draining } = candidate;
+async fn probe(
+    streams: &Streams,
+    host: NodeId,
+    app: &str,
+    room: &str,
+    despite_drain: DespiteDrain,
+) -> Option<Presence> {
     let name = (app.to_owned(), room.to_owned());
 
-    let message = HostRequest::Room(RoomRequest::Locate(name, is_draining));
+    let message = HostRequest::Room(RoomRequest::Locate(name, despite_drain));
     match request(streams, host, &message).await? {
         HostReply::Room(RoomReply::Located(presence)) => Some(presence),
         _ => None,
     }
 }
 
-/// Returns the index of the member that a participant asks first: the first that serves the room,
-/// or else the host of the seat that the leg already has (`current_seat`), or else the first of
-/// all.
-async fn preferred_index(
+/// Returns the first member that serves the room, or else the host of the seat that the leg already
+/// has (`current_seat`) if that would accept the room.
+async fn present_host(
     streams: &Streams,
     candidates: &[Candidate],
     join: &Join,
     current_seat: Option<StreamHandle>,
-) -> usize {
+    despite_drain: DespiteDrain,
+) -> Option<NodeId> {
     // All candidates are asked at once. No reply is awaited from a member that ranks after the
     // room's host.
     let start_probe = |candidate: &Candidate| {
         let (sender, reply) = oneshot::channel();
+        let host = candidate.host;
         let app = join.new.app.clone();
         let room = join.participant.room.clone();
         if let Some(streams) = streams.weak_self.upgrade() {
-            let candidate = *candidate;
             spawn(async move {
-                let _ = sender.send(probe(&streams, candidate, &app, &room).await);
+                let _ = sender.send(probe(&streams, host, &app, &room, despite_drain).await);
             });
         }
-        reply
+        (host, reply)
     };
     let replies = Vec::from_iter(candidates.iter().map(start_probe));
 
-    let mut preferred_index = 0;
-    for (index, reply) in replies.into_iter().enumerate() {
+    let mut seat_host = None;
+    for (host, reply) in replies {
         let Ok(Some(presence)) = reply.await else {
             continue;
         };
 
-        let is_served = presence == Presence::Served;
-        let has_current_seat = current_seat.is_some_and(|seat| seat.host == candidates[index].host);
-        if is_served || has_current_seat {
-            preferred_index = index;
+        if presence == Presence::Served {
+            return Some(host);
         }
-        if is_served {
-            break;
+        if current_seat.is_some_and(|seat| seat.host == host) {
+            seat_host = Some(host);
         }
     }
-    preferred_index
+    seat_host
 }
 
 /// Sends a request to all live members, and returns each member's name with its reply. A reply is
@@ -177,22 +196,43 @@ pub(crate) async fn join(
     let mut error = "no member responds".to_owned();
     let began = Instant::now();
 
-    let all = candidates(node, &join.new.app, &join.participant.room);
-    // The members that are not draining form the first group, and the others the second.
-    for group in all.chunk_by(|left, right| left.is_draining == right.is_draining) {
-        // The preferred member moves to the front, and the others keep their order.
-        let first = preferred_index(streams, group, &join, current_seat).await;
-        let mut order = group.to_vec();
-        order[..=first].rotate_right(1);
+    let all = candidates(&node.view(), &join.new.app, &join.participant.room);
+    // In the first round, a draining member takes part only with a room that it serves. The second
+    // round is for a room that no available member has accepted.
+    let rounds: &[DespiteDrain] = if has_available(&all) {
+        &[false, true]
+    } else {
+        &[true]
+    };
+    for &despite_drain in rounds {
+        let excluded = if despite_drain {
+            Availability::Available
+        } else {
+            Availability::LastResort
+        };
+        let mut group = all.clone();
+        group.retain(|candidate| candidate.availability != excluded);
+        let present = present_host(streams, &group, &join, current_seat, despite_drain).await;
 
-        for Candidate { host, is_draining } in order {
+        let view = node.view();
+        if current_seat.is_some_and(|seat| is_stopping(&view, seat.host)) {
+            group.dyn_sort_by_key(|candidate| view.node(candidate.host).map(newest_first));
+        }
+        let others = group
+            .into_iter()
+            .filter(|candidate| despite_drain || candidate.availability == Availability::Available)
+            .map(|candidate| candidate.host)
+            .filter(|host| Some(*host) != present);
+        let order = Vec::from_iter(present.into_iter().chain(others));
+
+        for host in order {
             let token = current_seat
                 .filter(|seat| seat.host == host)
                 .map(|seat| seat.token);
             let seat = Box::new(join.clone());
             let message = HostRequest::Room(match join.participant.ringing {
-                Some(_) => RoomRequest::JoinRinging(seat, token, is_draining),
-                None => RoomRequest::Join(seat, token, is_draining),
+                Some(_) => RoomRequest::JoinRinging(seat, token, despite_drain),
+                None => RoomRequest::Join(seat, token, despite_drain),
             });
 
             match request(streams, host, &message).await {
@@ -217,18 +257,23 @@ pub(crate) async fn join(
 }
 
 /// Returns whether the room must leave this member. That is the case if a member that ranks earlier
-/// serves the room too. It is also the case if this member is draining, and one that is not
-/// draining would accept the room.
+/// serves the room too. It is also the case if this member is about to exit or is only the last
+/// resort, and an available member would accept the room.
 async fn must_move(streams: &Streams, node: &Node, app: &str, room: &str) -> bool {
-    let all = candidates(node, app, room);
+    let all = candidates(&node.view(), app, room);
     let me = node.member_id().node;
     let Some(own_rank) = all.iter().position(|candidate| candidate.host == me) else {
         return false;
     };
+    let gives_up =
+        streams.rooms.is_evacuating() || all[own_rank].availability == Availability::LastResort;
+
+    // The members are asked as in the first round of a join, or the calls might not move.
+    let despite_drain = !has_available(&all);
 
     for candidate in &all[..own_rank] {
-        let can_take_over = all[own_rank].is_draining && !candidate.is_draining;
-        let presence = probe(streams, *candidate, app, room).await;
+        let can_take_over = gives_up && candidate.availability == Availability::Available;
+        let presence = probe(streams, candidate.host, app, room, despite_drain).await;
         if presence.is_some_and(|presence| can_take_over || presence == Presence::Served) {
             return true;
         }
@@ -239,15 +284,11 @@ async fn must_move(streams: &Streams, node: &Node, app: &str, room: &str) -> boo
 
 /// Signals the calls of a room at this member whenever the room must move.
 pub(super) async fn rebalance(streams: Arc<Streams>, key: RoomKey) -> Infallible {
+    let mut evacuation = streams.rooms.evacuation.subscribe();
     loop {
-        // A drain of this member cuts this wait short. The calls that the drain hands over move
-        // their seats to another host at once, so the room's other calls must follow without delay.
-        for _ in 0..DRAIN_CHECKS {
-            sleep(CHECK_INTERVAL / DRAIN_CHECKS).await;
-            if streams.apps.node().is_some_and(is_draining) {
-                break;
-            }
-        }
+        // The start of an evacuation cuts this wait short. From then on, any step moves a seat to
+        // another host, so the room's other seats must follow without delay.
+        let _ = timeout(CHECK_INTERVAL, evacuation.changed()).await;
 
         let Some(node) = streams.apps.node() else {
             continue;
@@ -306,14 +347,10 @@ async fn report_exit(
     let message = HostRequest::Room(RoomRequest::Leave(call, exit.clone()));
     let mut outcome = ExitOutcome::Unknown;
     let mut is_complete = true;
-    for Candidate { host, .. } in candidates(node, &exit.app, &exit.room) {
-        // A member that has just begun to drain must reply too, so the candidate is marked as
-        // draining.
-        let candidate = Candidate {
-            host,
-            is_draining: true,
-        };
-        let presence = probe(streams, candidate, &exit.app, &exit.room).await;
+    for Candidate { host, .. } in candidates(&node.view(), &exit.app, &exit.room) {
+        // A draining member must reply too.
+        let despite_drain = true;
+        let presence = probe(streams, host, &exit.app, &exit.room, despite_drain).await;
         if presence == Some(Presence::Stale) && !trusts_stale {
             continue;
         }

@@ -10,6 +10,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Mutex;
+use std::time::Duration;
 
 use callring_apps::conference::{
     Exit, ID_RANDOM_BITS, JoinError, Participant, RecordingChange, Room, RoomKey, Rooms, Seat,
@@ -20,8 +21,8 @@ use callring_proto::base::ids::CallId;
 use callring_runtime::node::Node;
 use callring_runtime::util::{HandleExt as _, locked, wall};
 use serde::{Deserialize, Serialize};
-use tokio::sync::mpsc;
-use tokio::time::Instant;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep};
 
 use super::control::{Conference, RoomQuery};
 use super::seat_io::SeatIo;
@@ -29,6 +30,11 @@ use super::task::RoomTask;
 use crate::stream::Streams;
 use crate::stream::host::{HostReply, NewStream};
 use crate::stream::threads::Thread;
+
+/// How long a member that is about to exit waits for its rooms to move.
+const EVACUATION_TIME: Duration = Duration::from_secs(1);
+/// How often it checks whether they have.
+const EVACUATION_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Asks for a seat in a room.
 #[derive(Clone, Serialize, Deserialize)]
@@ -46,7 +52,7 @@ type RoomName = (String, String);
 type CurrentSeat = Option<u64>;
 
 /// Whether this member must serve the request even if it is draining.
-type DespiteDrain = bool;
+pub(super) type DespiteDrain = bool;
 
 /// A request about a room. The fields are positional, because other releases read them as JSON.
 #[derive(Serialize, Deserialize)]
@@ -74,13 +80,15 @@ pub(crate) enum RoomRequest {
 }
 
 impl RoomRequest {
-    /// Returns whether a draining member refuses this request, so that the room goes elsewhere.
-    const fn is_refused_in_drain(&self) -> bool {
+    /// Returns the application and the room, if a draining member may refuse this request so that
+    /// the room goes elsewhere.
+    fn refusable_room(&self) -> Option<(&str, &str)> {
         match self {
-            Self::Join(_, _, despite_drain)
-            | Self::JoinRinging(_, _, despite_drain)
-            | Self::Locate(_, despite_drain) => !*despite_drain,
-            _ => false,
+            Self::Join(join, _, false) | Self::JoinRinging(join, _, false) => {
+                Some((&join.new.app, &join.participant.room))
+            }
+            Self::Locate((app, name), false) => Some((app, name)),
+            _ => None,
         }
     }
 }
@@ -127,10 +135,12 @@ pub(crate) struct RoomHost {
     pub(super) table: Mutex<RoomTable>,
     /// Where rooms are recorded.
     pub(super) recording_dir: Option<PathBuf>,
+    /// Whether this member is about to exit, and gives up the rooms that it serves.
+    pub(super) evacuation: watch::Sender<bool>,
     started: Instant,
 }
 
-pub(super) fn is_draining(node: &Node) -> bool {
+fn is_draining(node: &Node) -> bool {
     let view = node.view();
     view.node(view.me.node).is_some_and(|me| me.meta.draining)
 }
@@ -148,6 +158,7 @@ impl RoomHost {
         Self {
             table: Mutex::default(),
             recording_dir,
+            evacuation: watch::Sender::new(false),
             started: Instant::now(),
         }
     }
@@ -162,12 +173,30 @@ impl RoomHost {
         change(&mut locked(&self.table).rooms, self.now())
     }
 
+    pub(super) fn is_evacuating(&self) -> bool {
+        *self.evacuation.borrow()
+    }
+
+    /// Makes the rooms of this draining member move to others, and waits briefly until they have.
+    /// Any that remain move after the exit, as after a failure.
+    pub(crate) async fn evacuate(&self) {
+        self.evacuation.send_replace(true);
+
+        let deadline = Instant::now() + EVACUATION_TIME;
+        while !locked(&self.table).tasks.is_empty() && Instant::now() < deadline {
+            sleep(EVACUATION_CHECK_INTERVAL).await;
+        }
+    }
+
     pub(crate) fn handle(&self, streams: &Streams, request: &RoomRequest) -> HostReply {
         let Some(node) = streams.apps.node() else {
             return HostReply::Refused("the node is starting".into());
         };
 
-        if request.is_refused_in_drain() && is_draining(node) {
+        if let Some((app, name)) = request.refusable_room()
+            && is_draining(node)
+            && (self.is_evacuating() || self.presence(app, name) != Presence::Served)
+        {
             return HostReply::Refused("the node is draining".into());
         }
 

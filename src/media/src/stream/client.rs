@@ -3,10 +3,15 @@
 //!
 //! The host is usually the call's owner, but the stream stays there when the call moves.
 //!
-//! [`HostMonitor`] polls each host that has streams of this member's calls. A host has failed if it
-//! replies to no request for [`SILENT_INTERVALS`], or if its port is closed. The calls of its
-//! streams then get a signal, which makes them open new streams.
+//! [`HostMonitor`] polls each host that has streams of this member's calls. A host has failed if
+//! its port is closed, or if it has not responded for [`SILENCE_MAX`]. The calls of its streams
+//! then get a signal, which makes them open new streams.
+//!
+//! The shards' failure detector usually knows of a failure before a request is sent, above all
+//! after a takeover. A request whose reply is late therefore asks for the host's [`Outage`], so
+//! that the silence before the request counts too.
 
+use std::cmp::Reverse;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -18,27 +23,35 @@ use callring_apps::media_commands::{LineId, Release, StreamPhase, StreamSignal, 
 use callring_proto::app::{SignalError, SignalRejection};
 use callring_proto::base::ids::{CallId, MemberId, NodeId};
 use callring_proto::base::sort::DynSort as _;
+use callring_proto::cluster::Outage;
 use callring_proto::cluster::view::{MemberInfo, MemberState, View};
+use callring_proto::io::{ControlRequest, ControlResponse};
 use callring_runtime::node::Node;
-use callring_runtime::quic::is_port_closed;
 use callring_runtime::service_errors::{Service, ServiceKind};
 use callring_runtime::util::{locked, spawn};
 use callring_webhooks::RemoteApp;
 use callring_webhooks::member_paths::MemberPaths;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::Streams;
 use super::host::{HostReply, HostRequest, HostStatus, NewStream, REQUEST_PREFIX, StreamUpdate};
 
 /// The interval between the checks of a host, and between retries.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// A host has failed after this many intervals without a reply to any request. A stall of this node
-/// counts as only one interval, however long it is.
-const SILENT_INTERVALS: u32 = 7;
-/// Replaces [`SILENT_INTERVALS`] while the sides of a partition merge. Healthy members then rejoin
-/// the cluster as new incarnations and reconnect, which delays their replies.
-const MERGE_INTERVALS: u32 = 50;
+/// The interval at which a request without a reply checks whether its host has failed. A stall of
+/// this node counts as only one interval, however long it is.
+const TICK: Duration = Duration::from_millis(20);
+/// A host has failed once it has not responded for this long. A resumed bot loses its conversation,
+/// so this allows for a stall of 0.4 s and for the reply that follows it.
+const SILENCE_MAX: Duration = Duration::from_millis(450);
+/// Replaces [`SILENCE_MAX`] while the sides of a partition merge. Healthy members then rejoin the
+/// cluster as new incarnations and reconnect, which delays their replies.
+const MERGE_SILENCE_MAX: Duration = Duration::from_secs(5);
+/// Replaces [`SILENCE_MAX`] if the host's port is closed. A firewall that rejects the packets of
+/// one link also reports a closed port, so a path through a third member gets this time to be
+/// found.
+const CLOSED_SILENCE_MAX: Duration = Duration::from_millis(100);
 /// If the direct link to a host has failed, a third member forwards requests to it. The ping that
 /// finds that path and the request itself take this many round trips.
 const INDIRECT_ROUND_TRIPS: u32 = 4;
@@ -101,6 +114,8 @@ pub(crate) struct HostMonitor {
     last_requests: Mutex<HashMap<NodeId, LastRequest>>,
     /// The most recent reply from any member.
     last_reply: Mutex<Option<LastReply>>,
+    /// When the shards were last asked for each host's outage.
+    outage_queries: Mutex<HashMap<NodeId, Instant>>,
 }
 
 /// Returns the extra time to allow for a reply of `host` that a third member forwards. It is based
@@ -155,7 +170,6 @@ impl HostMonitor {
         let host_info = before
             .node(host)
             .filter(|member| member.state != MemberState::Left)?;
-        let address = host_info.cluster_addr;
         let has_replied = self.has_replied(host, FAILED_FOR);
         // A host that the membership view lists as down is still asked for as long as it replies.
         if !host_info.state.is_live() && !has_replied {
@@ -165,7 +179,6 @@ impl HostMonitor {
             return None;
         }
 
-        // The reply races against two ways of detecting a failure.
         let reply = async {
             loop {
                 match paths.query(node, host, request.clone()).await {
@@ -175,65 +188,99 @@ impl HostMonitor {
             }
         };
 
-        let silence = self.await_silence(node, host_info, before.me);
-        let is_closed = Self::confirm_closed_port(node, paths, host, address);
-
         let reply = tokio::select! {
             biased;
             reply = reply => Some(reply),
-            () = silence => None,
-            true = is_closed => None,
+            () = self.await_failure(node, host_info, before.me) => None,
         };
 
-        self.record_result(host, before.me, reply.is_some());
+        // A verdict is not renewed by the requests that only follow it.
+        if reply.is_some() || !self.has_failed(host) {
+            self.record_result(host, before.me, reply.is_some());
+        }
         reply
     }
 
-    /// Returns whether the cluster port of `host` at `address` is closed, and no path through a
-    /// third member has been found in the wait that follows.
-    async fn confirm_closed_port(
-        node: &Node,
-        paths: &MemberPaths,
-        host: NodeId,
-        address: SocketAddr,
-    ) -> bool {
-        sleep(INTERVAL / 2).await;
-        // The probe is a datagram of one zero byte.
-        if !is_port_closed(address, &[0]).await {
-            return false;
-        }
-
-        // A firewall that rejects the packets of one link also reports a closed port. The host may
-        // then be alive, so look for a path through a third member first.
-        paths.search_for_path(node, host);
-        sleep(INTERVAL + indirect_delay(node, host)).await;
-        !paths.is_indirect(node, host)
-    }
-
-    /// Returns once the host has replied to no request for too long. `host_info` and `me` are the
-    /// host and this member as they were when the request began.
-    async fn await_silence(&self, node: &Node, host_info: &MemberInfo, me: MemberId) {
+    /// Returns once the host has left or failed. `host_info` and `me` are the host and this member
+    /// as they were when the request began.
+    async fn await_failure(&self, node: &Node, host_info: &MemberInfo, me: MemberId) {
         let host = host_info.id.node;
-        let mut silent_intervals = 0;
-        let mut limit = SILENT_INTERVALS;
-        while silent_intervals < limit {
+        let mut silence = Duration::ZERO;
+        let mut limit = SILENCE_MAX;
+        while silence < limit {
+            let began = Instant::now();
+            sleep(TICK).await;
+
             let view = node.view();
+            let has_left = view
+                .node(host)
+                .is_some_and(|member| member.state == MemberState::Left);
+            if has_left || self.has_failed(host) {
+                return;
+            }
             if view.is_gone(me)
                 || may_be_rejoining(&view, host_info)
                 || self.has_reconnected(view.me)
             {
-                limit = MERGE_INTERVALS;
+                limit = MERGE_SILENCE_MAX;
             }
 
-            sleep(INTERVAL).await;
-            silent_intervals = if self.has_replied(host, INTERVAL) {
-                0
-            } else {
-                silent_intervals + 1
-            };
+            if self.has_replied(host, began.elapsed()) {
+                silence = Duration::ZERO;
+                continue;
+            }
+            silence += TICK;
+
+            let outages = self.query_outages(node, host).await;
+            let is_failure =
+                |outage| self.is_failure(host, outage, limit, indirect_delay(node, host));
+            if outages.into_iter().any(is_failure) {
+                return;
+            }
         }
 
         sleep(indirect_delay(node, host)).await;
+    }
+
+    /// Returns whether an outage shows that `host` has failed. `limit` is the silence that is
+    /// allowed to a host whose port is open.
+    fn is_failure(
+        &self,
+        host: NodeId,
+        outage: Outage,
+        limit: Duration,
+        indirect_delay: Duration,
+    ) -> bool {
+        let limit = if outage.is_port_closed {
+            CLOSED_SILENCE_MAX
+        } else {
+            limit
+        };
+        // The outage may be that of one busy shard, while the host still serves its streams.
+        outage.duration >= limit + indirect_delay && !self.has_replied(host, limit)
+    }
+
+    /// Returns the outage of `host` at each shard that finds it unreachable. Thousands of requests
+    /// may be waiting for one host, so only one in each [`TICK`] asks. The others get an empty
+    /// list, and follow the verdict of that one.
+    async fn query_outages(&self, node: &Node, host: NodeId) -> Vec<Outage> {
+        {
+            let mut queries = locked(&self.outage_queries);
+            queries.retain(|_, at| at.elapsed() < TICK);
+            let Entry::Vacant(query) = queries.entry(host) else {
+                return Vec::new();
+            };
+            query.insert(Instant::now());
+        }
+
+        // A busy shard must not delay the request's own count of the silence.
+        let query = node.query_shards(ControlRequest::Outage(host));
+        let responses = timeout(TICK, query).await.unwrap_or_default();
+        let outages = responses.into_iter().filter_map(|response| match response {
+            ControlResponse::Outage(outage) => outage,
+            _ => None,
+        });
+        outages.collect()
     }
 
     /// Records the end of a request that this member has sent as the incarnation `requested_as`.
@@ -288,7 +335,7 @@ pub(crate) async fn request(
 /// streams are lost.
 async fn monitor(streams: Arc<Streams>, host: NodeId) {
     loop {
-        sleep(2 * INTERVAL).await;
+        sleep(INTERVAL).await;
         let tokens = match locked(&streams.monitor.streams).entry(host) {
             // The entry is removed under the lock, so that the next stream starts a new task.
             Entry::Occupied(entry) if entry.get().is_empty() => {
@@ -310,18 +357,32 @@ async fn monitor(streams: Arc<Streams>, host: NodeId) {
     }
 }
 
-/// Returns the members that are asked to host a call's stream, in order.
-fn candidates(node: &Node, call: CallId) -> Vec<NodeId> {
-    let view = node.view();
+/// Returns whether the audio at `host` moves because of a planned stop, and not of a failure.
+pub(crate) fn is_stopping(view: &View, host: NodeId) -> bool {
+    view.node(host)
+        .is_some_and(|member| member.meta.draining || member.state == MemberState::Left)
+}
+
+/// Returns a key that sorts the member that started last first. In a rolling restart, that member
+/// has been restarted already, so audio that moves to it need not move again.
+pub(crate) fn newest_first(member: &MemberInfo) -> Reverse<Option<u64>> {
+    Reverse(member.meta.started_ms)
+}
+
+/// Returns the members that are asked to host a call's stream, in order. `previous_host` is set if
+/// the stream is resumed.
+fn candidates(view: &View, call: CallId, previous_host: Option<NodeId>) -> Vec<NodeId> {
+    let is_planned_move = previous_host.is_some_and(|host| is_stopping(view, host));
     let mut hosts = Vec::from_iter(
         view.live()
             .filter(|member| member.takes_calls() || member.id == view.me),
     );
-    // Draining members come last. This member precedes the others. Mixing in a part of the call's
-    // key gives each call its own order of those, which spreads the load.
+    // Draining members come last. Except in a planned move, this member precedes the others. Mixing
+    // in a part of the call's key gives each call its own order of those, which spreads the load.
     hosts.dyn_sort_by_key(|member| {
         (
             member.meta.draining,
+            is_planned_move.then(|| newest_first(member)),
             member.id != view.me,
             member.id.node.0 ^ call.position,
         )
@@ -359,7 +420,7 @@ pub(crate) async fn check_capacity(
     };
 
     let query = HostRequest::Capacity(app.config.settings.name.into());
-    for host in candidates(node, call) {
+    for host in candidates(&node.view(), call, None) {
         if let Some(HostReply::Capacity(1..)) = request(streams, host, &query).await {
             return Ok(());
         }
@@ -373,12 +434,13 @@ pub(crate) async fn check_capacity(
 }
 
 impl StreamHandle {
-    /// Opens a stream at this member or, if that is full or draining, at another. Returns the
-    /// address at which `engine` reaches it.
+    /// Opens a stream at the first of its [`candidates`] that accepts it. Returns the address at
+    /// which `engine` reaches it.
     pub(crate) async fn open(
         streams: &Streams,
         new: NewStream,
         engine: SocketAddr,
+        previous_host: Option<NodeId>,
     ) -> Result<(Self, SocketAddr), String> {
         let found = streams.apps.app(&new.app).zip(streams.apps.node());
         let (app, node) = found.ok_or("this node does not have the application")?;
@@ -389,7 +451,7 @@ impl StreamHandle {
         let open = HostRequest::Open(new, engine);
         let mut error = "no member responds".to_owned();
 
-        for host in candidates(node, call) {
+        for host in candidates(&node.view(), call, previous_host) {
             match request(streams, host, &open).await {
                 Some(HostReply::Address(address)) => {
                     app.errors.succeeded(&hosting_service(app), began);
@@ -529,6 +591,69 @@ mod tests {
             meta: Metadata::default(),
             known: true,
         }
+    }
+
+    #[test]
+    fn closed_port_fails_a_host_sooner_than_a_stall() {
+        let fails = |ms, is_port_closed, limit| {
+            let outage = Outage {
+                duration: Duration::from_millis(ms),
+                is_port_closed,
+            };
+            HostMonitor::default().is_failure(NodeId::of("host"), outage, limit, Duration::ZERO)
+        };
+
+        assert!(!fails(400, false, SILENCE_MAX));
+        assert!(fails(500, false, SILENCE_MAX));
+        assert!(!fails(500, false, MERGE_SILENCE_MAX));
+        assert!(fails(100, true, MERGE_SILENCE_MAX));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn outage_of_a_shard_does_not_fail_a_host_that_replies() {
+        let monitor = HostMonitor::default();
+        let host = member("host", 1, MemberState::Alive).id;
+        let outage = Outage {
+            duration: 2 * SILENCE_MAX,
+            is_port_closed: false,
+        };
+        let fails = || monitor.is_failure(host.node, outage, SILENCE_MAX, Duration::ZERO);
+
+        monitor.record_result(host.node, member("me", 1, MemberState::Alive).id, true);
+        sleep(2 * INTERVAL).await;
+        assert!(!fails());
+
+        sleep(SILENCE_MAX).await;
+        assert!(fails());
+    }
+
+    #[test]
+    fn stream_of_a_stopping_host_moves_to_the_member_that_started_last() {
+        let first_choice = |host_state, is_draining| {
+            let started = |name, started_ms| {
+                let mut member = member(name, 1, MemberState::Alive);
+                member.meta.started_ms = started_ms;
+                member
+            };
+            let mut host = member("host", 1, host_state);
+            host.meta.draining = is_draining;
+            host.meta.started_ms = Some(9);
+
+            let me = started("me", Some(1));
+            let others = [started("old release", None), started("restarted", Some(2))];
+            let view = View::new(1, me.id, [[me, host], others].concat());
+            let call = CallId {
+                position: 1,
+                nonce: 1,
+            };
+            candidates(&view, call, Some(NodeId::of("host")))[0]
+        };
+
+        let restarted = NodeId::of("restarted");
+        assert_eq!(first_choice(MemberState::Left, false), restarted);
+        assert_eq!(first_choice(MemberState::Alive, true), restarted);
+        // After a failure, each owner takes its own streams, which spreads them.
+        assert_eq!(first_choice(MemberState::Down, false), NodeId::of("me"));
     }
 
     #[test]

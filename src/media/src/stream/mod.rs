@@ -69,6 +69,11 @@ impl Streams {
         streams
     }
 
+    /// Moves this member's rooms to other members. A draining node calls it just before it exits.
+    pub async fn evacuate_rooms(&self) {
+        self.rooms.evacuate().await;
+    }
+
     /// Serves another member's request about streams, rooms or workers. Returns `None` if it is for
     /// another subsystem.
     ///

@@ -105,7 +105,9 @@ impl StreamSteps<'_> {
             }
             None if options.has_ended => Ok(Placement::Declined(StreamPhase::Closed)),
             None => {
-                let (handle, address) = StreamHandle::open(self.hosts, new, engine).await?;
+                let previous_host = existing.map(|handle| handle.host);
+                let (handle, address) =
+                    StreamHandle::open(self.hosts, new, engine, previous_host).await?;
                 Ok(Placement::Hosted { handle, address })
             }
         }

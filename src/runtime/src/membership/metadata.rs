@@ -394,6 +394,7 @@ fn encode_metadata(meta: &Metadata) -> Vec<(String, String)> {
         recovery.clone()
     };
 
+    let started = meta.started_ms.map(|ms| ("started_ms", ms.to_string()));
     let cdr_sinks = meta.cdr_sinks.as_ref().map(|sinks| {
         let names: Vec<&str> = sinks.iter().map(|sink| sink.name()).collect();
         ("cdr_sinks", names.join(" "))
@@ -420,6 +421,7 @@ fn encode_metadata(meta: &Metadata) -> Vec<(String, String)> {
         (COMPLETE_KEY, "1".to_owned()),
     ]
     .into_iter()
+    .chain(started)
     .chain(cdr_sinks)
     .map(|(key, value)| (key.to_owned(), value))
     .collect()
@@ -467,6 +469,7 @@ fn decode_metadata<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Option<Metadata
         load: number("load")
             .and_then(|load| u32::try_from(load).ok())
             .unwrap_or_default(),
+        started_ms: number("started_ms"),
         is_notifying_endpoints: get("telling") == Some("true"),
         recovery: match get("store_unread") {
             Some("true") => RecoveryState::store_unread(),
@@ -509,6 +512,7 @@ mod tests {
             shards: 8,
             config_hash: u64::MAX - 1,
             load: 77,
+            started_ms: Some(1_800_000_000_000),
             is_notifying_endpoints: true,
             recovery: RecoveryState::store_unread(),
             shared_ips: vec![SharedIp {

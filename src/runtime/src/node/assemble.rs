@@ -206,6 +206,7 @@ pub(crate) fn own_metadata(
         shards: config.shards,
         config_hash: config.config_hash,
         load: 0,
+        started_ms: u64::try_from(crate::util::wall().as_millis()).ok(),
         is_notifying_endpoints: false,
         recovery: recovery.map(Recovery::first_state).unwrap_or_default(),
         shared_ips: shared_ips::of_listeners(&config.sip),

@@ -100,7 +100,7 @@ impl NodeRuntime {
 
     /// Whether another member may take this node's calls. A member that is not `known`, because its
     /// metadata has not arrived yet, counts too.
-    fn has_successor(&self) -> bool {
+    pub(crate) fn has_successor(&self) -> bool {
         let view = self.view();
         let may_take = |member: &MemberInfo| !member.known || member.takes_calls();
         view.live()
@@ -242,27 +242,6 @@ impl NodeRuntime {
 
         // The connections' last messages are still being forwarded.
         sleep_until_next_poll(deadline).await;
-    }
-
-    /// Waits until this node hosts no audio streams, because moving a stream to another member
-    /// resets the bot that receives it.
-    pub(crate) async fn wait_for_audio_streams(
-        &self,
-        streams: &(dyn Fn() -> usize + Sync),
-        deadline: Instant,
-    ) {
-        let must_wait = || streams() > 0 && self.has_successor();
-        if must_wait() {
-            tracing::info!(streams = streams(), "waiting for the audio streams to end");
-        }
-
-        while must_wait() {
-            if Instant::now() >= deadline {
-                let text = "stopping with open audio streams; other members resume them";
-                return tracing::warn!(streams = streams(), "{text}");
-            }
-            sleep_until_next_poll(deadline).await;
-        }
     }
 
     /// Waits briefly until the CDR sinks have confirmed all CDRs. Sinks that report an error are

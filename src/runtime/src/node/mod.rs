@@ -295,21 +295,28 @@ impl Node {
     /// [`DrainTimeout`] if calls remained. The node has still stopped, and other members take over
     /// the calls that have replicas.
     pub async fn stop(&self) -> Result<(), DrainTimeout> {
-        self.stop_after_streams(&|| 0).await
+        self.stop_after(std::future::ready(())).await
     }
 
-    /// Like [`Node::stop`], but also waits until `streams` returns zero, within the same timeout.
+    /// Whether another live member may take this node's calls.
     #[doc(hidden)]
-    pub async fn stop_after_streams(
+    #[must_use]
+    pub fn has_successor(&self) -> bool {
+        self.runtime.has_successor()
+    }
+
+    /// Like [`Node::stop`], but runs `last_work` between the drain and the shutdown.
+    #[doc(hidden)]
+    pub async fn stop_after(
         &self,
-        streams: &(dyn Fn() -> usize + Sync),
+        last_work: impl Future<Output = ()>,
     ) -> Result<(), DrainTimeout> {
         let deadline = tokio::time::Instant::now() + self.runtime.stop_timeout;
         let drained = self.runtime.drain_to_stop().await;
-        self.runtime.wait_for_audio_streams(streams, deadline).await;
         if self.runtime.store.is_none() {
             self.runtime.wait_for_final_tasks(deadline).await;
         }
+        last_work.await;
         self.runtime.wait_for_cdrs().await;
 
         self.shutdown().await;

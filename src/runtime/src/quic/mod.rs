@@ -35,8 +35,6 @@ pub(crate) use link::{LinkSender, RemoteMember};
 #[cfg(feature = "server")]
 pub use packet_loss::LinkLoss;
 #[cfg(feature = "server")]
-pub use port_check::is_port_closed;
-#[cfg(feature = "server")]
 pub use probe::{ProbeError, probe};
 pub use revoke::{RevocationReport, RevokeError};
 pub use rpc::{AdminService, FabricError};

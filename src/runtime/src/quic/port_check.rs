@@ -80,7 +80,7 @@ async fn notify_shards(inboxes: &[mpsc::Sender<FabricInput>], member: MemberId) 
 }
 
 /// Sends `datagram`, and returns whether the host or a firewall reports the port as unreachable.
-pub async fn is_port_closed(address: SocketAddr, datagram: &[u8]) -> bool {
+pub(crate) async fn is_port_closed(address: SocketAddr, datagram: &[u8]) -> bool {
     refused_socket(address, datagram).await.is_some()
 }
 
