@@ -39,6 +39,8 @@ mod routing;
 mod shared_settings;
 mod show;
 mod validate;
+mod virtual_ip;
+mod virtual_ip_listeners;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -79,9 +81,13 @@ use self::raw::RawConfig;
 #[doc(hidden)]
 pub use self::shared_settings::differing_settings;
 pub(crate) use self::show::{for_members, without_secrets};
+pub use self::virtual_ip::VirtualIp;
 pub use crate::cdr::CdrConfig;
 pub use crate::registrar::config::UsersFile;
 use crate::trace::TraceConfig;
+
+/// How long a stop waits for audio streams and rooms, unless `stop_timeout_s` is set.
+pub(crate) const STREAM_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The full example with every key and its default, which `callring config example` prints.
 pub const EXAMPLE: &str = include_str!("../../deploy/callring.toml");
@@ -108,13 +114,17 @@ pub struct Config {
     pub role: Role,
     /// The number of shards (worker threads); `None` means one per core.
     pub shards: Option<u16>,
-    /// The time limit for a graceful stop.
+    /// The time limit for the handover in a graceful stop.
     pub stop_timeout: Duration,
+    /// The time for which a graceful stop waits for audio streams and rooms.
+    pub(crate) stream_timeout: Duration,
     /// The log filter, unless a flag or the environment overrides it: a level, or
     /// `target=level,..`.
     pub log_level: String,
     /// SIP listeners, at least one.
     pub sip: Vec<SipListener>,
+    /// The virtual IP that the nodes share, if any.
+    pub virtual_ip: Option<VirtualIp>,
     /// For each listener, the CA file that verifies its clients' certificates, if any.
     pub clients: Vec<Option<PathBuf>>,
     /// The SIP server certificates. Each is the file with the chain if it has an entry in
@@ -211,6 +221,7 @@ impl Config {
         };
 
         problems.extend(raw.overlay(env, flags));
+        virtual_ip_listeners::add_missing(&mut raw);
 
         let (name, text) = file.unwrap_or_default();
         let written = toml_reader::written(name, text)?;
