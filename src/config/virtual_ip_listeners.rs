@@ -137,12 +137,11 @@ pub(super) fn apply(
     }
 
     listener.scope = Scope::Cluster;
-    if bound.is_unspecified() {
-        listener.virtual_ip = Some(virtual_ip);
-        // With port 0, the node adds the port once it is bound.
-        if listener.advertise.is_none() && listener.listen.port() != 0 {
-            let address = SocketAddr::new(virtual_ip, listener.listen.port());
-            listener.advertise = Some(address.to_string());
-        }
+    listener.virtual_ip = Some(virtual_ip);
+
+    // With port 0, the node adds the port once it is bound.
+    if bound.is_unspecified() && listener.advertise.is_none() && listener.listen.port() != 0 {
+        let address = SocketAddr::new(virtual_ip, listener.listen.port());
+        listener.advertise = Some(address.to_string());
     }
 }

@@ -45,6 +45,7 @@ impl Addressing {
     pub(crate) fn shared_address(self) -> Option<SharedAddress> {
         matches!(self, Self::VirtualIp | Self::Anycast).then(|| SharedAddress {
             ip: self.address(0).ip(),
+            is_declared_virtual: self == Self::VirtualIp,
             routes: Vec::new(),
         })
     }

@@ -72,6 +72,7 @@ import targets
 import torture
 import traces
 import transfers
+import trunk_source
 import twiml
 import twiml_accounts
 import twiml_conferences
@@ -101,6 +102,7 @@ SCENES.update(screens.SCENES)
 SCENES.update(torture.SCENES)
 SCENES.update(corners.SCENES)
 SCENES.update(reloads.SCENES)
+SCENES.update(trunk_source.SCENES)
 SCENES.update({**recovery.SCENES, **redials.SCENES})
 SCENES.update({**office_day.SCENES, **pbx_features.SCENES})
 SCENES.update(pbx_phones.SCENES)

@@ -41,6 +41,9 @@ pub struct Listener {
 pub struct SharedAddress {
     /// The address.
     pub ip: IpAddr,
+    /// Whether the configuration declares it as a virtual IP. Otherwise it may be an anycast
+    /// address.
+    pub is_declared_virtual: bool,
     /// The host's routes, the most specific first. The address reaches a destination that none of
     /// them covers.
     pub routes: Vec<(Net, Reach)>,

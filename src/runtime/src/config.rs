@@ -268,7 +268,7 @@ pub struct SipListener {
     pub advertise: Option<String>,
     /// Whether the advertised address outlives the node.
     pub scope: Scope,
-    /// For a wildcard listener of cluster scope: the virtual IP that it serves.
+    /// The declared virtual IP, if the listener is bound to it or serves it as a wildcard.
     pub virtual_ip: Option<IpAddr>,
     /// WebSocket only: the required request path. `None` accepts any path.
     pub path: Option<String>,

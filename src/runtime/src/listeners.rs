@@ -156,12 +156,17 @@ fn bind(listener: &SipListener, shards: u16) -> Result<BoundListener, StartError
 
 fn shared_address(listener: &SipListener) -> Option<SharedAddress> {
     let ip = listener.shared_ip()?;
-    if listener.listen.ip().is_unspecified() {
+    let routes = if listener.listen.ip().is_unspecified() {
         // Endpoints on every network are given the one address that the listener advertises.
-        let routes = Vec::new();
-        return Some(SharedAddress { ip, routes });
-    }
-    Some(routes::shared_address(ip))
+        Vec::new()
+    } else {
+        routes::from_address(ip)
+    };
+    Some(SharedAddress {
+        ip,
+        is_declared_virtual: listener.virtual_ip.is_some(),
+        routes,
+    })
 }
 
 /// Binds a TCP listener. Connections wait in the kernel's backlog until accepting starts.

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use callring_proto::base::quota::{IPV4_MAPPED_PREFIX, Net};
 use callring_proto::base::sort::DynSort as _;
-use callring_proto::shard::{Reach, SharedAddress};
+use callring_proto::shard::Reach;
 
 /// One line of the routing table.
 struct Route<'a> {
@@ -16,8 +16,8 @@ struct Route<'a> {
     interface: &'a str,
 }
 
-/// Returns `ip` with its present routes.
-pub(crate) fn shared_address(ip: IpAddr) -> SharedAddress {
+/// Returns the present routes, the most specific first, each with whether `ip` reaches it directly.
+pub(crate) fn from_address(ip: IpAddr) -> Vec<(Net, Reach)> {
     let path = match ip {
         IpAddr::V4(_) => "/proc/self/net/route",
         IpAddr::V6(_) => "/proc/self/net/ipv6_route",
@@ -31,10 +31,10 @@ pub(crate) fn shared_address(ip: IpAddr) -> SharedAddress {
         );
         String::new()
     });
-    with_routes(ip, &table)
+    parse_table(ip, &table)
 }
 
-fn with_routes(ip: IpAddr, table: &str) -> SharedAddress {
+fn parse_table(ip: IpAddr, table: &str) -> Vec<(Net, Reach)> {
     let parse = if ip.is_ipv4() { parse_ipv4 } else { parse_ipv6 };
     // The IPv6 table also lists the host's own addresses, among them the virtual IP at its holder,
     // and has a default route on `lo` that rejects.
@@ -47,8 +47,7 @@ fn with_routes(ip: IpAddr, table: &str) -> SharedAddress {
 
     let host = Net::around(ip, 128);
     let Some(own) = routes.iter().find(|route| route.network.contains(host)) else {
-        let routes = Vec::new();
-        return SharedAddress { ip, routes };
+        return Vec::new();
     };
     let reach = |route: &Route<'_>| {
         if route.interface == own.interface {
@@ -57,8 +56,7 @@ fn with_routes(ip: IpAddr, table: &str) -> SharedAddress {
             Reach::Indirect
         }
     };
-    let routes = Vec::from_iter(routes.iter().map(|route| (route.network, reach(route))));
-    SharedAddress { ip, routes }
+    Vec::from_iter(routes.iter().map(|route| (route.network, reach(route))))
 }
 
 fn hexadecimal(field: &str) -> Option<u32> {
@@ -100,10 +98,18 @@ fn parse_ipv6(line: &str) -> Option<Route<'_>> {
 
 #[cfg(test)]
 mod tests {
+    use callring_proto::shard::SharedAddress;
+
     use super::*;
 
     fn reach(ip: &str, table: &str, remote: &str) -> Reach {
-        with_routes(ip.parse().unwrap(), table).reach(remote.parse().unwrap())
+        let ip = ip.parse().unwrap();
+        let address = SharedAddress {
+            ip,
+            is_declared_virtual: true,
+            routes: parse_table(ip, table),
+        };
+        address.reach(remote.parse().unwrap())
     }
 
     #[test]

@@ -1,6 +1,10 @@
-//! Outbound TLS connections, and failover between SRV targets.
+//! Outbound connections, their source address, and failover between SRV targets.
 
 scenarios! {
+    "c21-udp" => udp_trunk_sees_only_the_virtual_ip_across_failures,
+    "c21-tcp" => tcp_trunk_sees_only_the_virtual_ip_across_failures,
+    "c21-wildcard" => wildcard_listener_connects_from_the_virtual_ip,
+
     mod baresip {
         "phone-tls-trusted" => tls_target_with_a_trusted_certificate_is_called,
         "phone-tls-untrusted" => untrusted_certificate_is_rejected,

@@ -16,6 +16,7 @@ const MOVE_TIME: Duration = Duration::from_secs(3);
 #[derive(Debug)]
 struct AddressReports {
     address: IpAddr,
+    is_declared_virtual: bool,
     /// The URLs that this node's listeners on the address advertise.
     urls: Vec<String>,
     /// The live members that report holding the address, in the order in which they began to. A
@@ -50,7 +51,8 @@ impl AddressReports {
             if !self.holders.contains(&node) {
                 // A virtual IP moves from one holder to a backup.
                 let has_moved = self.holders.len() == 1 && self.backups.contains(&node);
-                self.is_anycast |= !self.holders.is_empty() && !has_moved;
+                self.is_anycast |=
+                    !(self.is_declared_virtual || self.holders.is_empty() || has_moved);
                 self.holders.push(node);
             }
         }
@@ -112,6 +114,7 @@ impl Holders {
                 Some(known) => known.urls.push(url),
                 None => addresses.push(AddressReports {
                     address: shared.ip,
+                    is_declared_virtual: shared.is_declared_virtual,
                     urls: vec![url],
                     holders: Vec::new(),
                     backups: Vec::new(),
@@ -176,5 +179,64 @@ impl Holders {
     /// Returns how often an address has gained, changed or lost its holder.
     pub(crate) fn changes(&self) -> u64 {
         self.changes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use callring_base::flow::Transport;
+    use callring_base::ids::MemberId;
+    use callring_cluster::view::{MemberState, Metadata};
+
+    use super::*;
+    use crate::shard::config::{Scope, SharedAddress};
+
+    fn node(index: usize) -> NodeId {
+        NodeId::of(&format!("n{index}"))
+    }
+
+    /// Returns the holder after three members have begun to report the address, one by one, and
+    /// none has reported its release yet.
+    fn holder_after_two_moves(is_declared_virtual: bool) -> Holder {
+        let address = IpAddr::from([192, 0, 2, 10]);
+        let mut holders = Holders::new(&[Listener {
+            transport: Transport::Udp,
+            advertise: "192.0.2.10:5060".into(),
+            scope: Scope::Cluster,
+            shared: Some(SharedAddress {
+                ip: address,
+                is_declared_virtual,
+                routes: Vec::new(),
+            }),
+        }]);
+
+        for latest in 0..3 {
+            let member = |index| MemberInfo {
+                id: MemberId {
+                    node: node(index),
+                    ..MemberId::default()
+                },
+                name: format!("n{index}").into(),
+                state: MemberState::Alive,
+                cluster_addr: "192.0.2.1:7060".parse().unwrap(),
+                meta: Metadata {
+                    shared_ips: vec![SharedIp {
+                        address,
+                        is_held: index <= latest,
+                    }],
+                    ..Metadata::default()
+                },
+                known: true,
+            };
+            let view = View::new(1, member(0).id, (0..3).map(member).collect());
+            holders.on_view(&view, Instant::START);
+        }
+        holders.of(address)
+    }
+
+    #[test]
+    fn declared_virtual_ip_is_never_taken_for_anycast() {
+        assert_eq!(holder_after_two_moves(true), Holder::One(node(2)));
+        assert_eq!(holder_after_two_moves(false), Holder::Unknown);
     }
 }

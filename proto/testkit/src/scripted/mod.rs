@@ -157,6 +157,7 @@ pub fn cluster_config(
             .find(|transport| transport.uri_name() == scheme);
         let shared = (host_of(advertise) == VIRTUAL_IP.to_string()).then(|| SharedAddress {
             ip: VIRTUAL_IP,
+            is_declared_virtual: false,
             routes: Vec::new(),
         });
         Listener {
