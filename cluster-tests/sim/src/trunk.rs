@@ -2,7 +2,7 @@
 //! pings it with OPTIONS. Once the faults have ended, one member does each, and receives every
 //! response.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -23,6 +23,9 @@ use crate::ua::Host;
 /// The lifetime that the carrier grants. It is short, so that refreshes coincide with faults.
 const GRANTED_S: u32 = 10;
 const PING_INTERVAL: Duration = Duration::from_secs(2);
+/// Half of T1. An earlier copy of a request stems from a frame to the holder of the virtual IP that
+/// the network has duplicated.
+const RETRANSMISSION_MIN: Duration = Duration::from_millis(250);
 /// How long a run continues after its audit. It covers the back-off after a REGISTER has timed out.
 const SETTLE: Duration = Duration::from_secs(50);
 
@@ -68,11 +71,17 @@ impl App for TrunkApp {
 pub(crate) struct Carrier {
     /// When each registered Contact expires.
     bindings: BTreeMap<String, Instant>,
-    /// The branches of the requests that were sent after the audit.
-    branches: BTreeSet<String>,
+    /// When each request after the audit was first sent, by branch.
+    first_sent: BTreeMap<String, Instant>,
 }
 
 impl Carrier {
+    /// Notes a request, and returns whether its transaction has sent it before.
+    fn is_retransmission(&mut self, branch: &str, now: Instant) -> bool {
+        let first = self.first_sent.entry(branch.to_owned()).or_insert(now);
+        now.since(*first) >= RETRANSMISSION_MIN
+    }
+
     /// Applies an authenticated REGISTER, and returns the Contact values of its 200.
     fn register(&mut self, request: &Message, now: Instant) -> Vec<String> {
         for value in request.values(HeaderName::Contact) {
@@ -107,7 +116,7 @@ impl Workload for Carrier {
     fn on_sip_output(&mut self, env: &mut Env, node: usize, to: SocketAddr, message: &Message) {
         let branch = message.branch().unwrap_or_default();
         let is_reliable = env.now >= env.plan.audit_time() && env.plan.loss == 0;
-        if is_reliable && !self.branches.insert(branch.to_owned()) {
+        if is_reliable && self.is_retransmission(branch, env.now) {
             let violation = format!("{} retransmits {}", name(node), first_line(message));
             env.report(Invariant::TrunkKept, violation);
         }
