@@ -69,11 +69,15 @@ pub mod preflight;
 #[cfg(feature = "server")]
 mod service;
 #[cfg(feature = "server")]
+mod service_manager;
+#[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod tools;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod trace;
+#[cfg(feature = "server")]
+mod vip;
 
 // Applications.
 #[doc(no_inline)]

@@ -42,6 +42,7 @@ use super::flows::FlowFilter;
 use super::node_api::NodeApi;
 use super::reload::SharedReloadState;
 use super::summaries::{NodeSummary, Summaries};
+use super::vip_reporter::{VipRole, VipState};
 use crate::capture::{self, Batch, CaptureSlot, Poll};
 use crate::trace::{Entry, EntryQuery, Failure, TraceFilter, Tracer, now_us};
 
@@ -109,6 +110,8 @@ pub(super) enum MemberQuery {
     /// How long ago one of the member's records last moved to another owner.
     #[serde(rename = "yielded")]
     LastOwnerChange,
+    /// The role of the member's host for this virtual IP.
+    VipRole(IpAddr),
 }
 
 impl MemberQuery {
@@ -165,6 +168,7 @@ pub(super) enum MemberReply {
     /// The member, and the milliseconds since one of its records last moved to another owner.
     #[serde(rename = "yielded")]
     LastOwnerChange(MemberId, Option<u32>),
+    VipRole(VipRole),
     Done,
     Error(String),
 }
@@ -193,6 +197,8 @@ pub(super) struct FanOut {
     /// The node's certificate and keys, which the issuer replaces during a rotation.
     pub(super) keyring: Arc<OnceLock<Arc<Keyring>>>,
     pub(super) capture: Arc<CaptureSlot>,
+    /// The state of `[virtual_ip]`, if the node has that table.
+    pub(super) vip: Arc<OnceLock<Arc<VipState>>>,
     /// The number of shards, and so of the responses that a local request should get.
     shards: usize,
     /// The effective settings, without secrets. A reload replaces them.
@@ -246,6 +252,7 @@ impl FanOut {
             streams: None,
             tracer: Arc::default(),
             keyring: Arc::default(),
+            vip: Arc::default(),
             capture: Arc::new(CaptureSlot::new()),
             shards,
             settings: Arc::new(settings.to_vec().into()),
@@ -327,6 +334,7 @@ impl FanOut {
             restart_pending: reloads.restart_pending.clone(),
             passwords: reloads.passwords.clone(),
             virtual_ips: self.virtual_ips.to_vec(),
+            vip: self.vip.get().map(|vip| vip.summary()),
             sip_certificates: stream_stats.unwrap_or_default().certificates,
             cluster_certificates: keyring
                 .map(|keyring| keyring.expiries())
@@ -399,6 +407,10 @@ impl FanOut {
             },
             MemberQuery::CallErrors(calls) => {
                 MemberReply::CallErrors(self.service_errors().of_calls(&calls))
+            }
+            MemberQuery::VipRole(address) => {
+                let state = self.vip.get().map(Arc::as_ref);
+                MemberReply::VipRole(VipRole::of_host(address, state, &self.node_api.view()))
             }
             MemberQuery::Streams => MemberReply::Streams(self.local_streams()),
             MemberQuery::Reload => MemberReply::Reloaded(self.reload_in_background().await),

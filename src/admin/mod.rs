@@ -29,6 +29,7 @@ mod starting;
 mod summaries;
 #[cfg(test)]
 mod tests;
+mod vip_reporter;
 mod watch;
 mod watchers;
 pub(crate) mod web_ui;
@@ -43,6 +44,7 @@ pub(crate) use self::server::serve_on;
 pub(crate) use self::service::no_such_call;
 pub use self::service::{AdminHandler, NodeInfo, Reload, ReloadOutcome};
 pub(crate) use self::starting::Starting;
+pub(crate) use self::vip_reporter::VipReporter;
 
 /// The default URL of the admin interface.
 pub const DEFAULT_URL: &str = "http://127.0.0.1:8060";

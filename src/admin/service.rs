@@ -174,6 +174,11 @@ impl AdminHandler {
         }));
     }
 
+    /// Returns the cluster's name, which is empty for a standalone node.
+    pub(super) fn cluster_name(&self) -> &str {
+        &self.info.cluster
+    }
+
     fn app_stats(&self) -> Vec<AppStats> {
         self.fan_out
             .streams

@@ -75,6 +75,9 @@ pub(super) struct NodeSummary {
     /// The addresses of the SIP listeners with `scope = "cluster"`, which outlive the node.
     #[serde(default)]
     pub(super) virtual_ips: Vec<IpAddr>,
+    /// The state of its `[virtual_ip]`, if it has that table.
+    #[serde(default)]
+    pub(super) vip: Option<VipSummary>,
     /// The changed settings that take effect only after its restart.
     #[serde(default)]
     pub(super) restart_pending: Vec<String>,
@@ -87,6 +90,15 @@ pub(super) struct NodeSummary {
     /// The seconds until its own certificate and the CA's expire, named `node` and `ca`.
     #[serde(default)]
     pub(super) cluster_certificates: Vec<(String, i64)>,
+}
+
+/// The address of `[virtual_ip]` on one node's host.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct VipSummary {
+    pub(super) address: IpAddr,
+    pub(super) is_held: bool,
+    /// Whether `callring vip` follows the node.
+    pub(super) is_managed: bool,
 }
 
 impl NodeSummary {
@@ -102,6 +114,7 @@ impl NodeSummary {
             .iter()
             .copied()
             .filter(|(ip, _)| self.virtual_ips.contains(ip))
+            .chain(self.vip.map(|vip| (vip.address, vip.is_held)))
             .collect()
     }
 }

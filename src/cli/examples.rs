@@ -281,6 +281,13 @@ Examples:
 
 Times count from the answer. The exit code is 1 if the call fails, ends early or has no audio.";
 
+pub(super) const VIP: &str = "\
+Examples:
+  callring vip --config /etc/callring/callring.toml
+
+Run it as root beside each node, with the node's configuration, which needs [virtual_ip].
+The package has the unit callring-vip for that.";
+
 pub(super) const PREFLIGHT: &str = "\
 Examples:
   callring preflight --config /etc/callring/callring.toml

@@ -43,6 +43,7 @@ mod table;
 mod top;
 mod trace;
 mod users;
+mod vip;
 mod watch;
 
 use std::path::PathBuf;
@@ -98,6 +99,9 @@ enum Command {
     /// Run a node
     #[command(after_help = examples::NODE)]
     Node(Box<NodeArgs>),
+    /// Keep the virtual IP on a node that can serve calls, using keepalived
+    #[command(after_help = examples::VIP)]
+    Vip(Box<vip::VipArgs>),
     /// Validate or show a configuration, or print an example
     #[command(subcommand)]
     Config(config::ConfigCommand),
@@ -358,6 +362,7 @@ fn execute(executable: &Executable) -> ExitCode {
         Command::Ring(args) => ring::run(&args, &env),
         Command::Resolve(args) => resolve::run(&args),
         Command::Route(command) => route::run(&command, &env),
+        Command::Vip(args) => vip::run(&args, &env, embedded),
         Command::Users(command) => users::run(&command, &env),
         Command::Flows(args) => flows::run(&args, &env),
         Command::Conferences(args) => conferences::run(&args, &env),

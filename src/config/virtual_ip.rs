@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use callring_runtime::config_reader::keys::GivenValues;
 use callring_runtime::config_reader::{Sourced, Validator};
 
-use super::keys::virtual_ip::{ADDRESS, INTERFACE};
+use super::keys::virtual_ip::{ADDRESS, INTERFACE, ON_ACQUIRE};
 
 /// The longest name of a network interface on Linux.
 const INTERFACE_NAME_MAX: usize = 15;
@@ -19,6 +19,8 @@ pub struct VirtualIp {
     pub prefix_length: Option<u8>,
     /// The network interface that gets the address, if the configuration names one.
     pub interface: Option<String>,
+    /// The shell command that `callring vip` runs when its host gets the address, if any.
+    pub on_acquire: Option<String>,
 }
 
 impl VirtualIp {
@@ -39,6 +41,9 @@ impl VirtualIp {
             address,
             prefix_length,
             interface,
+            on_acquire: ON_ACQUIRE
+                .given(&table.value)
+                .map(|given| given.value.clone()),
         })
     }
 }

@@ -9,6 +9,7 @@ mod members;
 mod ports;
 mod recordings;
 mod resolve;
+mod virtual_ip;
 
 use std::time::SystemTime;
 
@@ -28,6 +29,7 @@ pub async fn run_checks(config: &Config) -> Vec<Finding> {
 
     findings.extend(ports::check(config).await);
     findings.extend(advertised::check(config).await);
+    findings.extend(virtual_ip::check(config));
     findings.extend(certificates::check(config, SystemTime::now()));
 
     let sealer = check_cluster(config, &mut findings).await;

@@ -29,11 +29,12 @@ use super::flags::Settings;
 use super::reload::{self, ConfigSource};
 use super::stream_wait::{self, StreamWait};
 use super::{Executable, admin_access, credentials, log, startup_check, systemd};
-use crate::admin::{Access, AdminHandler, NodeInfo, Starting, serve_on};
+use crate::admin::{Access, AdminHandler, NodeInfo, Starting, VipReporter, serve_on};
 use crate::api::service::Remotes;
 use crate::cdr::CdrWriter;
 use crate::config::{Config, Env, ListedConfig, for_members};
 use crate::trace::Tracer;
+use crate::vip::nftables::tcp_ports;
 
 type Outcome = Result<(), String>;
 
@@ -207,6 +208,11 @@ async fn run_node(
     // The shards need their trace rules before the node is reported as ready.
     source.tracer.started.notified().await;
 
+    let vip_reporter = config.virtual_ip.as_ref().map(|virtual_ip| {
+        let address = virtual_ip.address;
+        VipReporter::start(&admin_handler, address, tcp_ports(&config.sip, address))
+    });
+
     let hangup = signals.hangup.take();
     let (admin_handler, reloader) = reload::start(
         &node,
@@ -249,6 +255,10 @@ async fn run_node(
 
     // The admin interface stays up to the end, so that the drain can be monitored.
     let handover = async {
+        if let Some(reporter) = &vip_reporter {
+            reporter.release().await;
+        }
+
         // The deadline depends on whether the node was draining before the stop.
         let waiting = stream_wait::run(&node, &streams, stream_wait.deadline(&node));
         if let Err(timeout) = node.stop_after(waiting).await {

@@ -12,7 +12,9 @@ use callring_runtime::store::Health;
 use callring_runtime::util::spawn;
 use sd_notify::NotifyState;
 use tokio::time::{MissedTickBehavior, interval, sleep};
-use tracing::{debug, warn};
+use tracing::debug;
+
+use crate::service_manager::notify;
 
 /// Extends systemd's start timeout every second while the store (disk or Redis) reports a problem,
 /// and shows that problem as the status. Never completes. The node's own wait for the store is
@@ -58,15 +60,6 @@ pub(super) fn extend_stop(status: &str) {
         NotifyState::ExtendTimeoutUsec(20_000_000),
         NotifyState::Status(status),
     ]);
-}
-
-fn notify(states: &[NotifyState<'_>]) {
-    if let Err(error) = sd_notify::notify(states) {
-        warn!(
-            %error,
-            "cannot notify the service manager, which may consider the node hung"
-        );
-    }
 }
 
 /// Notifies the watchdog at half of its timeout, as `sd_watchdog_enabled(3)` recommends.

@@ -23,6 +23,7 @@ pub(super) fn check_nodes(observed: &Observations<'_>, report: &mut Report) {
     if observed.unreachable.is_empty() {
         check_addresses(observed.nodes, report);
     }
+    check_virtual_ips(observed.nodes, report);
 
     for (name, node) in observed.nodes {
         if let Some(files) = &node.failed_reload {
@@ -49,7 +50,8 @@ pub(super) fn check_nodes(observed: &Observations<'_>, report: &mut Report) {
 fn check_addresses(nodes: &[(String, &NodeSummary)], report: &mut Report) {
     let mut assigned_by_address = BTreeMap::<IpAddr, bool>::new();
     for (_, node) in nodes {
-        for (address, is_assigned) in &node.sip_addresses {
+        let vip = node.vip.map(|vip| (vip.address, vip.is_held));
+        for (address, is_assigned) in node.sip_addresses.iter().chain(&vip) {
             *assigned_by_address.entry(*address).or_default() |= is_assigned;
         }
     }
@@ -67,10 +69,45 @@ fn check_addresses(nodes: &[(String, &NodeSummary)], report: &mut Report) {
         .filter(|(_, is_assigned)| !**is_assigned)
     {
         let text = format!(
-            "no member's host has the SIP address {address}, so {effect}; check keepalived, or \
-             whatever assigns it"
+            "no member's host has the SIP address {address}, so {effect}; check \
+             `systemctl status callring-vip`, or whatever else assigns it"
         );
         report.add(verdict, "address_unassigned", &address.to_string(), text);
+    }
+}
+
+/// Reports a virtual IP with several holders, and a node that lacks `callring vip` although others
+/// have it.
+fn check_virtual_ips(nodes: &[(String, &NodeSummary)], report: &mut Report) {
+    let mut by_address = BTreeMap::<IpAddr, Vec<_>>::new();
+    for (name, node) in nodes {
+        if let Some(vip) = node.vip {
+            by_address.entry(vip.address).or_default().push((name, vip));
+        }
+    }
+
+    for (address, hosts) in by_address {
+        let holders = hosts.iter().filter(|(_, vip)| vip.is_held);
+        let holders = Vec::from_iter(holders.map(|(name, _)| name.as_str()));
+        // Every host has the loopback addresses.
+        if holders.len() > 1 && !address.is_loopback() {
+            let text = format!(
+                "the virtual IP {address} is on several hosts ({}), which breaks connections; \
+                 allow VRRP (IP protocol 112) between them, and let nothing else assign it",
+                holders.join(", ")
+            );
+            report.degraded("address_duplicated", &address.to_string(), text);
+        }
+
+        if hosts.iter().any(|(_, vip)| vip.is_managed) {
+            for (name, _) in hosts.iter().filter(|(_, vip)| !vip.is_managed) {
+                let text = format!(
+                    "{name} cannot take the virtual IP {address}; run `systemctl enable --now \
+                     callring-vip` there"
+                );
+                report.ok("vip_not_running", name, text);
+            }
+        }
     }
 }
 
@@ -190,6 +227,33 @@ mod tests {
             let found = check(|node| node.sip_addresses = addresses.into());
             assert_eq!(found, [(verdict, "address_unassigned", "192.0.2.1".into())]);
         }
+    }
+
+    #[test]
+    fn virtual_ip_needs_one_holder_and_its_service_on_every_host() {
+        let problems = |held: [bool; 2], managed: [bool; 2]| {
+            let [a, b] = [0, 1].map(|at| NodeSummary {
+                vip: Some(crate::admin::summaries::VipSummary {
+                    address: [192, 0, 2, 1].into(),
+                    is_held: held[at],
+                    is_managed: managed[at],
+                }),
+                ..NodeSummary::default()
+            });
+            let observed = Observations {
+                nodes: &[("a".into(), &a), ("b".into(), &b)],
+                ..Observations::default()
+            };
+            let mut report = Report::default();
+            check_nodes(&observed, &mut report);
+            Vec::from_iter(report.finish().into_iter().map(|finding| finding.problem))
+        };
+
+        assert!(problems([true, false], [true; 2]).is_empty());
+        assert!(problems([true, false], [false; 2]).is_empty());
+        assert_eq!(problems([false; 2], [true; 2]), ["address_unassigned"]);
+        assert_eq!(problems([true; 2], [true; 2]), ["address_duplicated"]);
+        assert_eq!(problems([true, false], [true, false]), ["vip_not_running"]);
     }
 
     #[test]

@@ -12,4 +12,9 @@ declare_keys! {
     /// The network interface that gets the address. Default: the interface on the address's
     /// network.
     const INTERFACE: Key<Text> = Key::text("interface", None).example(r#""eth0""#);
+
+    /// A shell command that `callring vip` runs as root when its host gets the address, for a cloud
+    /// that moves addresses through an API. It is repeated until it succeeds. Default: none.
+    const ON_ACQUIRE: Key<Text> =
+        Key::text("on_acquire", None).example(r#""/usr/local/sbin/assign-address""#);
 }

@@ -12,6 +12,7 @@ fn address_may_have_a_prefix_length_and_an_interface() {
         address: "2001:db8::10".parse().unwrap(),
         prefix_length: Some(64),
         interface: Some("eth0.7".into()),
+        on_acquire: None,
     };
     assert_eq!(config.unwrap().virtual_ip, Some(expected));
     assert_eq!(load_file("").unwrap().virtual_ip, None);

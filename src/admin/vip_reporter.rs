@@ -1,0 +1,334 @@
+//! Reports this node's state to the `callring vip` on its host.
+//!
+//! While that process is connected, the node also polls the other members. Their replies give the
+//! addresses for VRRP, show whether another host can take the virtual IP, and reveal an isolation
+//! of this host before its keepalived would take the address.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use callring_proto::base::ids::NodeId;
+use callring_proto::cluster::view::{MemberInfo, MemberState, View};
+use callring_runtime::connections::is_unassigned;
+use callring_runtime::util::{JoinSetExt as _, locked};
+use serde::{Deserialize, Serialize};
+use tokio::net::UnixListener;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{info, warn};
+
+use super::fan_out::{MemberQuery, MemberReply};
+use super::service::AdminHandler;
+use super::summaries::VipSummary;
+use crate::vip::protocol::{Candidate, Connection, REPORT_INTERVAL, Report, Unready, socket_name};
+
+/// The time between two polls of one member.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_TIMEOUT: Duration = Duration::from_millis(500);
+/// A member is unresponsive after this many reports without a reply. That is sooner than a backup's
+/// keepalived takes the address. Reports are counted so that a stall of this node counts only once.
+const SILENT_REPORTS: u32 = 7;
+/// The health check must fail for this long. Its result is cached for a shorter time, so that takes
+/// two checks.
+const SHARD_PATIENCE: Duration = Duration::from_secs(2);
+/// The longest time for which a stopping node waits for the address to leave its host.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The role of a member's host for a virtual IP.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum VipRole {
+    /// It runs `callring vip` for the address.
+    Candidate(Candidate),
+    /// It has the address from another program.
+    UnmanagedHolder,
+    None,
+}
+
+impl VipRole {
+    /// Returns the role of this host. A node that is leaving is not offered as a successor.
+    pub(super) fn of_host(address: IpAddr, state: Option<&VipState>, view: &View) -> Self {
+        if let Some(state) = state.filter(|state| state.address == address)
+            && let Some(mut candidate) = *locked(&state.candidate)
+        {
+            candidate.is_eligible &= !state.is_leaving(view);
+            return Self::Candidate(candidate);
+        }
+
+        if is_unassigned(address) {
+            Self::None
+        } else {
+            Self::UnmanagedHolder
+        }
+    }
+}
+
+/// The state that the reporter shares with the rest of the node.
+#[derive(Debug)]
+pub(super) struct VipState {
+    address: IpAddr,
+    /// The last reply of this host's `callring vip`, while that is connected.
+    candidate: Mutex<Option<Candidate>>,
+    members: Mutex<BTreeMap<NodeId, PolledMember>>,
+    is_stopping: AtomicBool,
+    has_unresponsive_shard: AtomicBool,
+}
+
+#[derive(Debug)]
+struct PolledMember {
+    poller: AbortHandle,
+    reports_since_reply: u32,
+    role: VipRole,
+}
+
+impl PolledMember {
+    const fn responds(&self) -> bool {
+        self.reports_since_reply < SILENT_REPORTS
+    }
+
+    const fn candidate(&self) -> Option<Candidate> {
+        match self.role {
+            VipRole::Candidate(candidate) => Some(candidate),
+            VipRole::UnmanagedHolder | VipRole::None => None,
+        }
+    }
+}
+
+/// Serves `callring vip` until it is dropped.
+pub(crate) struct VipReporter {
+    state: Arc<VipState>,
+    _tasks: JoinSet<()>,
+}
+
+impl VipReporter {
+    /// Listens for the `callring vip` that manages `address`.
+    pub(crate) fn start(handler: &AdminHandler, address: IpAddr, tcp_ports: BTreeSet<u16>) -> Self {
+        let state = handler.fan_out.vip.get_or_init(|| {
+            Arc::new(VipState {
+                address,
+                candidate: Mutex::default(),
+                members: Mutex::default(),
+                is_stopping: AtomicBool::new(false),
+                has_unresponsive_shard: AtomicBool::new(false),
+            })
+        });
+        let server = Server {
+            handler: handler.clone(),
+            state: state.clone(),
+            tcp_ports,
+        };
+
+        let mut tasks = JoinSet::new();
+        tasks.spawn_boxed(server.run());
+        Self {
+            state: state.clone(),
+            _tasks: tasks,
+        }
+    }
+
+    /// Makes `callring vip` release the address, and waits for that if another host can take it.
+    pub(crate) async fn release(&self) {
+        let state = &self.state;
+        state.is_stopping.store(true, Ordering::Relaxed);
+
+        // A host that has just become ready is not eligible yet, but will be within the timeout.
+        let is_candidate =
+            |member: &PolledMember| member.responds() && member.candidate().is_some();
+        let deadline = Instant::now() + RELEASE_TIMEOUT;
+        while !is_unassigned(state.address) && locked(&state.members).values().any(is_candidate) {
+            if Instant::now() >= deadline {
+                return warn!("no other host is ready to take the virtual IP");
+            }
+            sleep(REPORT_INTERVAL / 5).await;
+        }
+    }
+}
+
+impl VipState {
+    pub(super) fn summary(&self) -> VipSummary {
+        VipSummary {
+            address: self.address,
+            is_held: !is_unassigned(self.address),
+            is_managed: locked(&self.candidate).is_some(),
+        }
+    }
+
+    fn is_leaving(&self, view: &View) -> bool {
+        let own = view.node(view.me.node);
+        self.is_stopping.load(Ordering::Relaxed) || own.is_some_and(|own| own.meta.draining)
+    }
+}
+
+#[derive(Clone)]
+struct Server {
+    handler: AdminHandler,
+    state: Arc<VipState>,
+    tcp_ports: BTreeSet<u16>,
+}
+
+impl Server {
+    async fn run(self) {
+        let address = self.state.address;
+        let listener = match UnixListener::bind(socket_name(address)) {
+            Ok(listener) => listener,
+            Err(error) => {
+                return warn!(
+                    %address, %error,
+                    "cannot listen for `callring vip`, which therefore cannot follow this node; \
+                     check that no other node on this host has the same [virtual_ip]"
+                );
+            }
+        };
+
+        loop {
+            let Ok((stream, _)) = listener.accept().await else {
+                // The process may be out of file descriptors.
+                sleep(POLL_INTERVAL).await;
+                continue;
+            };
+            if !stream.peer_cred().is_ok_and(|peer| peer.uid() == 0) {
+                warn!("refused a connection for `callring vip` from a user other than root");
+                continue;
+            }
+
+            info!(%address, "`callring vip` has connected");
+            let Err(error) = tokio::select! {
+                closed = self.report_to(Connection::new(stream)) => closed,
+                never = self.watch_shards() => match never {},
+            };
+            *locked(&self.state.candidate) = None;
+            locked(&self.state.members).clear();
+            warn!(%error, "`callring vip` has disconnected; this host cannot hold the virtual IP");
+        }
+    }
+
+    async fn report_to(&self, mut connection: Connection) -> std::io::Result<Infallible> {
+        let mut pollers = JoinSet::new();
+        loop {
+            let view = self.handler.fan_out.node_api.view();
+            self.update_members(&view, &mut pollers);
+            connection.send(&self.report(&view)).await?;
+
+            let candidate = connection.receive().await?;
+            *locked(&self.state.candidate) = Some(candidate);
+            sleep(REPORT_INTERVAL).await;
+        }
+    }
+
+    /// Runs the check of `/healthz` beside the reports. It tolerates a shard that is only busy,
+    /// because the next holder would get the same load.
+    async fn watch_shards(&self) -> Infallible {
+        let mut failing_since = None;
+        loop {
+            let has_failed = self.handler.unresponsive_shards().await > 0;
+            failing_since = has_failed.then(|| failing_since.unwrap_or_else(Instant::now));
+            let is_unresponsive = failing_since.is_some_and(|time| time.elapsed() > SHARD_PATIENCE);
+
+            let flag = &self.state.has_unresponsive_shard;
+            flag.store(is_unresponsive, Ordering::Relaxed);
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Keeps one poller for each other member of `view`, and counts a report for each.
+    fn update_members(&self, view: &View, pollers: &mut JoinSet<()>) {
+        let mut members = locked(&self.state.members);
+        members.retain(|node, member| {
+            member.reports_since_reply = member.reports_since_reply.saturating_add(1);
+            let is_member = view.node(*node).is_some();
+            if !is_member {
+                member.poller.abort();
+            }
+            is_member
+        });
+        while pollers.try_join_next().is_some() {}
+
+        for node in others(view).map(|member| member.id.node) {
+            members.entry(node).or_insert_with(|| PolledMember {
+                poller: pollers.spawn_boxed(self.clone().poll(node)),
+                reports_since_reply: 0,
+                role: VipRole::None,
+            });
+        }
+    }
+
+    async fn poll(self, node: NodeId) {
+        let query = MemberQuery::VipRole(self.state.address);
+        let query = Bytes::from(serde_json::to_vec(&query).expect("an address is valid JSON"));
+        let node_api = &self.handler.fan_out.node_api;
+
+        loop {
+            let reply = timeout(POLL_TIMEOUT, node_api.query_member(node, query.clone())).await;
+            if let Ok(Ok(reply)) = reply
+                && let Some(member) = locked(&self.state.members).get_mut(&node)
+            {
+                member.reports_since_reply = 0;
+                // A member of an older release replies with an error.
+                member.role = match serde_json::from_slice(&reply) {
+                    Ok(MemberReply::VipRole(role)) => role,
+                    _ => VipRole::None,
+                };
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn report(&self, view: &View) -> Report {
+        let members = locked(&self.state.members);
+        let responds = |info: &MemberInfo| {
+            members
+                .get(&info.id.node)
+                .is_some_and(PolledMember::responds)
+        };
+        let has_successor = members.values().any(|member| {
+            member.responds()
+                && member
+                    .candidate()
+                    .is_some_and(|candidate| candidate.is_eligible)
+        });
+
+        let unready = if self.handler.is_cut_off() {
+            Some(Unready::CutOff)
+        } else if self.state.has_unresponsive_shard.load(Ordering::Relaxed) {
+            Some(Unready::UnresponsiveShard)
+        } else {
+            // Without a successor, the remaining calls need the address to stay here.
+            (has_successor && self.state.is_leaving(view)).then_some(Unready::Draining)
+        };
+
+        let may_run = others(view).filter(|info| !view.is_finally_gone(info.id));
+        let peers = members.iter().filter_map(|(node, member)| {
+            Some((
+                view.name(*node).to_string(),
+                member.candidate()?.vrrp_address,
+            ))
+        });
+        let unmanaged_holder = members
+            .iter()
+            .find(|(_, member)| member.responds() && member.role == VipRole::UnmanagedHolder);
+        let awaited = view.awaited().iter().map(|member| member.cluster_addr.ip());
+
+        Report {
+            unready,
+            cluster: self.handler.cluster_name().to_owned(),
+            other_members: may_run.count() + awaited.len(),
+            is_isolated: !others(view).any(responds),
+            is_member_missing: others(view)
+                .any(|info| info.state != MemberState::Left && !responds(info)),
+            unmanaged_holder: unmanaged_holder.map(|(node, _)| view.name(*node).to_string()),
+            peers: peers.collect(),
+            awaited: awaited.collect(),
+            tcp_ports: self.tcp_ports.clone(),
+        }
+    }
+}
+
+fn others(view: &View) -> impl Iterator<Item = &MemberInfo> {
+    let members = view.members().iter();
+    members.filter(|member| member.id.node != view.me.node)
+}
