@@ -52,8 +52,10 @@ put 644 deploy/callring.logrotate etc/logrotate.d/callring
 put 644 deploy/callring.tmpfiles usr/lib/tmpfiles.d/callring.conf
 put 644 deploy/debian/callring.toml etc/callring/callring.toml
 # The package's program is not a local one.
-sed 's,/usr/local/bin/,/usr/bin/,' deploy/callring.service >"$out/callring.service"
-put 644 "$out/callring.service" lib/systemd/system/callring.service
+for unit in callring.service callring-vip.service; do
+    sed 's,/usr/local/bin/,/usr/bin/,' "deploy/$unit" >"$out/$unit"
+    put 644 "$out/$unit" "lib/systemd/system/$unit"
+done
 for shell in bash:usr/share/bash-completion/completions/callring \
     zsh:usr/share/zsh/vendor-completions/_callring fish:usr/share/fish/vendor_completions.d/callring.fish; do
     mkdir -p "$(dirname "$root/${shell#*:}")"

@@ -6,12 +6,12 @@
 
 mod call;
 mod cdr_files;
-mod keepalived;
 mod phones;
 pub mod random;
 mod run;
 pub mod scripted;
 mod tap;
+mod virtual_ip;
 
 pub use call::CallPlan;
 pub use run::{Outcome, Routing, Run};

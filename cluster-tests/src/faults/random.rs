@@ -25,7 +25,7 @@ pub struct Options {
     pub duration: Duration,
     /// New calls per second.
     pub rate: f64,
-    /// The kinds of fault to draw from.
+    /// The kinds of fault to draw from. Without any, the run checks that the virtual IP stays.
     pub kinds: Vec<FaultKind>,
     /// Whether the observer grants no exemption for partitions. A partition then leaves VRRP
     /// working, and every second fault affects the holder of the virtual IP. This needs three
@@ -96,7 +96,7 @@ impl FaultKind {
     ];
 }
 
-/// Runs a random schedule with a real keepalived.
+/// Runs a random schedule with `callring vip`.
 pub fn run(options: &Options) -> Outcome {
     let tolerated = if options.nodes >= 5 { 2 } else { 1 };
     let spec = NodeSpec {
@@ -108,12 +108,15 @@ pub fn run(options: &Options) -> Outcome {
     let mut run = if options.is_one_fault {
         Run::start_one_fault(specs, options.seed)
     } else {
-        Run::start(specs, Routing::Keepalived, options.seed)
+        Run::start(specs, Routing::VirtualIp, options.seed)
     };
 
     run.start_traffic(options.rate, Duration::from_secs(60));
     let mut rng = ChaCha8Rng::seed_from_u64(options.seed);
     let until = Instant::now() + options.duration;
+    if options.kinds.is_empty() {
+        return run_without_faults(run, options.duration);
+    }
     run.hold(Duration::from_secs(5));
 
     let mut targets_holder = true;
@@ -121,8 +124,9 @@ pub fn run(options: &Options) -> Outcome {
         let kind = *options.kinds.choose(&mut rng).expect("a kind of fault");
         let mut group = run.others(&[]);
         group.shuffle(&mut rng);
+        let holder = run.address_holder();
+        let acquisitions = run.address_acquisitions();
         if options.is_one_fault {
-            let holder = run.address_holder();
             run.note(&format!("the holder of the virtual IP is {holder:?}"));
             group.sort_by_key(|at| (Some(*at) == holder) != targets_holder);
             targets_holder = !targets_holder;
@@ -148,7 +152,29 @@ pub fn run(options: &Options) -> Outcome {
 
         run.wait_recovered();
         run.hold(Duration::from_secs_f64(rng.random_range(1.0..12.0)));
+
+        if options.is_one_fault {
+            // This includes an unplugged host that takes the address alone.
+            let count = run.address_acquisitions() - acquisitions;
+            run.note(&format!("hosts that have taken the virtual IP: {count}"));
+            if holder != Some(group[0]) {
+                let has_stayed = run.address_holder() == holder;
+                let problem = format!("the virtual IP moved for {kind:?} of the backup {group:?}");
+                run.expect(has_stayed, problem);
+            }
+        }
     }
+    run.finish()
+}
+
+/// Serves calls for `time`. Each move of the virtual IP is a problem.
+fn run_without_faults(mut run: Run, time: Duration) -> Outcome {
+    let acquisitions = run.address_acquisitions();
+    run.hold(time);
+
+    let moves = run.address_acquisitions() - acquisitions;
+    run.note(&format!("moves of the virtual IP: {moves}"));
+    run.expect(moves == 0, "the virtual IP moved without a fault");
     run.finish()
 }
 

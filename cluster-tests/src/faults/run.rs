@@ -14,11 +14,10 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::call::{Call, CallPlan};
 use super::cdr_files::CdrFile;
-use super::keepalived;
 use super::phones::{CallRate, Phones, SERVICE, Side, USERS};
 use super::tap::ProcessState;
+use super::virtual_ip::VipServices;
 use crate::domain::registrar_table;
-use crate::program::Program;
 use crate::test_cluster::{B2BUA, Network, NodeSpec, Switch, TestCluster, Traffic};
 use crate::util::{TIMEOUT, eventually, print_note};
 
@@ -28,8 +27,8 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(2);
 /// How the packets of endpoints reach a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Routing {
-    /// A real keepalived moves the virtual IP. This needs root.
-    Keepalived,
+    /// `callring vip` moves the virtual IP. This needs root.
+    VirtualIp,
     /// All nodes advertise one address, and [`Run::route`] selects the nodes that it leads to.
     Anycast,
 }
@@ -71,7 +70,7 @@ impl fmt::Display for Outcome {
 /// A cluster whose endpoints run on a thread of their own, while a schedule injects faults.
 #[derive(Debug)]
 pub struct Run {
-    _keepalived: Vec<Program>,
+    vip_services: VipServices,
     cluster: TestCluster,
     nodes: usize,
     phones: Arc<Mutex<Phones>>,
@@ -87,9 +86,9 @@ impl Run {
         Self::launch(specs, routing, seed, false)
     }
 
-    /// Like [`Run::start`] with keepalived, but the observer grants no exemption for partitions.
+    /// Like [`Run::start`] with a virtual IP, but the observer grants no exemption for partitions.
     pub(super) fn start_one_fault(specs: Vec<NodeSpec>, seed: u64) -> Self {
-        Self::launch(specs, Routing::Keepalived, seed, true)
+        Self::launch(specs, Routing::VirtualIp, seed, true)
     }
 
     fn launch(specs: Vec<NodeSpec>, routing: Routing, seed: u64, is_one_fault: bool) -> Self {
@@ -108,7 +107,10 @@ impl Run {
                 Side::Callee.address(),
             ));
             match routing {
-                Routing::Keepalived => spec = spec.at(SERVICE),
+                Routing::VirtualIp => {
+                    spec = spec.at(SERVICE);
+                    spec.app += &format!("[virtual_ip]\naddress = \"{}\"\n", SERVICE.ip());
+                }
                 Routing::Anycast => {
                     spec.advertise = Some(SERVICE);
                     // The schedules choose the routes, and also test a node that serves alone.
@@ -126,9 +128,9 @@ impl Run {
             "a node is not ready"
         );
 
-        let keepalived = match routing {
-            Routing::Keepalived => keepalived::start_all(&cluster),
-            Routing::Anycast => Vec::new(),
+        let vip_services = match routing {
+            Routing::VirtualIp => VipServices::start(&cluster),
+            Routing::Anycast => VipServices::default(),
         };
 
         let cdr_files = cdr_paths.into_iter().map(CdrFile::new).collect();
@@ -140,7 +142,7 @@ impl Run {
         cluster.subscribe_to_faults(Box::new(move |event| record_fault(&weak, event)));
 
         let mut run = Self {
-            _keepalived: keepalived,
+            vip_services,
             cluster,
             nodes,
             phones,
@@ -189,6 +191,11 @@ impl Run {
     pub(super) fn address_holder(&self) -> Option<usize> {
         let can_bind = || UdpSocket::bind((Switch::VIRTUAL_IP, 0)).is_ok();
         (0..self.nodes).find(|at| self.switch().host(*at).enter(can_bind))
+    }
+
+    /// Returns how often a host has taken the virtual IP.
+    pub(super) fn address_acquisitions(&self) -> usize {
+        self.vip_services.acquisitions()
     }
 
     /// Prints a line with the time of the run.
@@ -439,6 +446,7 @@ impl Run {
         self.expect(report.undecided == 0, "some checks stayed undecided");
         self.expect(report.answered > 0, "no call was answered");
         self.problems.extend(self.cluster.faults());
+        self.problems.extend(self.vip_services.exits());
 
         let longest_delay = self.phones().longest_delay;
         let outcome = Outcome {

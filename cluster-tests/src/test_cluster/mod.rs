@@ -31,7 +31,7 @@ use faults::FaultLog;
 pub use faults::{StopMode, links_between};
 pub use host::Host;
 pub use network::Network;
-pub(crate) use network::{ADMIN_PORT, SIP_PORT};
+pub(crate) use network::SIP_PORT;
 pub use relay::Impairment;
 use spec::NodeAddresses;
 pub use spec::{B2BUA, NodeSpec};
@@ -287,6 +287,12 @@ impl TestCluster {
     #[must_use]
     pub fn node(&self, at: usize) -> &NodeProcess {
         &self.current(at).process
+    }
+
+    /// Returns the configuration file of a node's latest process.
+    #[must_use]
+    pub fn config_file(&self, at: usize) -> PathBuf {
+        self.dir().join(format!("{}.toml", self.current(at).file))
     }
 
     /// Returns the name of a node.

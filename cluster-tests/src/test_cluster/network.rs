@@ -17,7 +17,7 @@ pub(super) const FABRIC_PORT: u16 = 7060;
 /// The SIP port of a node's first incarnation.
 pub(crate) const SIP_PORT: u16 = 5060;
 /// The admin port of a node that has a host of its own.
-pub(crate) const ADMIN_PORT: u16 = 8060;
+const ADMIN_PORT: u16 = 8060;
 
 /// The links between nodes that have fixed addresses.
 #[derive(Debug)]

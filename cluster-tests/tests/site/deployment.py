@@ -18,10 +18,11 @@ LOCAL = '[[sip.listener]]\nlisten = "udp://203.0.113.11:5060"\n'
 async def unit(site):
     """The unit is valid, may bind port 443, and reloads without procps."""
     machine = await Machine(1).boot(site)
-    findings = await machine.run(
-        "systemd-analyze verify --man=no --recursive-errors=no /etc/systemd/system/callring.service"
-    )
-    assert "callring.service" not in findings, findings
+    for name in "callring.service", "callring-vip.service":
+        findings = await machine.run(
+            f"systemd-analyze verify --man=no --recursive-errors=no /etc/systemd/system/{name}"
+        )
+        assert name not in findings, findings
     unit_section = (DEPLOY / "callring.service").read_text().split("[Service]")[0]
     assert "\nStartLimitIntervalSec=0\n" in unit_section
     issue_certificate()

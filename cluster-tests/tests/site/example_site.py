@@ -1,4 +1,4 @@
-"""Runs the example site with keepalived, Kamailio, baresip and linphone, and kills each node."""
+"""Runs the example site with Kamailio, baresip and linphone, and kills each node."""
 
 import asyncio
 import json
@@ -116,11 +116,11 @@ async def example_site(site):
         await office.kill(victim, power_cut)
         await asyncio.gather(*(call.exercise() for call in calls))
         await asyncio.gather(*(call.hang_up(by_phone) for call in calls))
-        # The first victim's keepalived starts late, so that each node holds the address in turn.
+        # The first victim's `callring vip` starts late, so that each node holds the address.
         await office.revive(victim, "callring")
         if len(killed) > 1:
             for machine in killed:
-                await machine.run("systemctl start keepalived")
+                await machine.run("systemctl start callring-vip")
             await office.wait_backups()
 
     # New calls work after the last kill, and their CDRs go to new files after a rotation.

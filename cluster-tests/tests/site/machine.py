@@ -20,6 +20,7 @@ HAS_USERS = Path("/proc/self/uid_map").read_text().split()[2] != "1"
 USERS = {"root": 0, "callring": 990 * HAS_USERS, "rtpengine": 991 * HAS_USERS}
 INSTALLED = {
     "etc/systemd/system/callring.service": DEPLOY / "callring.service",
+    "etc/systemd/system/callring-vip.service": DEPLOY / "callring-vip.service",
     "etc/logrotate.d/callring": DEPLOY / "callring.logrotate",
     "etc/tmpfiles.d/callring.conf": DEPLOY / "callring.tmpfiles",
     "bin/callring-rolling-restart": DEPLOY / "rolling-restart.sh",
@@ -115,5 +116,5 @@ class Machine:
         code, output = await self.attempt(f"callring {command} --json 2>/dev/null")
         return None if code else json.loads(output)
 
-    def log(self):
-        return (self.files / "callring.log").read_text(errors="replace")
+    def log(self, service="callring"):
+        return (self.files / f"{service}.log").read_text(errors="replace")

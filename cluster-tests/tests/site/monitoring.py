@@ -182,7 +182,7 @@ async def monitoring(site):
     await until("the call has a CDR", lambda: call.name in office.cdrs(), every=0.5)
 
     for machine in office.machines:
-        await machine.run("systemctl stop keepalived")
+        await machine.run("systemctl stop callring-vip")
     await expect('ALERTS{alertname="CallringCritical",problem="address_unassigned"}')
 
 

@@ -9,11 +9,10 @@ from pathlib import Path
 from agent import Agent, Call
 from carrier import DOMAIN as CARRIER_DOMAIN
 from carrier import Carrier, TimedCall
-from hosts import HERE, PASSWORD, run, until, written
+from hosts import HERE, PASSWORD, run, until
 from machine import DEPLOY, HAS_USERS, TOP, Machine
 
 VIP, DOMAIN = "203.0.113.10", "sip.example.com"
-PRIORITIES = 250, 150, 50
 
 
 def guide(heading, page="example-site.md"):
@@ -64,10 +63,12 @@ class Extension(Agent):
 
 
 class Office:
+    vip_service = "callring-vip"
+
     async def start(self, site, call_type, edit="", carrier=None):
         """`edit` is a sed script for the installed configuration. The carrier is Kamailio."""
         carrier = carrier or Carrier()
-        assert HAS_USERS, "run as root: keepalived cannot run its check in a user namespace"
+        assert HAS_USERS, "run as root: keepalived does not run in a user namespace"
         self.machines = [await Machine(number).boot(site) for number in (1, 2, 3)]
         run(f"ip route replace 203.0.113.0/24 dev switch src {HERE}")
         addresses = {DOMAIN: VIP, CARRIER_DOMAIN: carrier.address}
@@ -82,16 +83,19 @@ class Office:
         await self.machines[0].run(password.replace("password-of-the-trunk", PASSWORD))
         await asyncio.gather(*(self.install(machine, edit) for machine in self.machines))
         await self.wait_healthy()
+        await self.wait_backups()
         await until("the trunk is registered", self.carrier.is_registered)
         self.carrier.watch_registration()
         return self
 
     async def install(self, machine, edit):
         _, install = guide("Install each node")
-        priority = PRIORITIES[self.machines.index(machine)]
-        values = f"NAME={machine.name} CLUSTER_IP={machine.cluster_ip} PRIORITY={priority}"
+        values = f"NAME={machine.name} CLUSTER_IP={machine.cluster_ip}"
         await machine.run(f"{values}\n{install}")
         await machine.run(f"sed -i '{edit}' /etc/callring/callring.toml")
+        await self.start_services(machine)
+
+    async def start_services(self, machine):
         (start,) = guide("Start each node")
         await machine.run(start)
 
@@ -118,10 +122,10 @@ class Office:
             await until(f"{machine.name} reports ok; see status.json", is_ok, every=0.3)
 
     async def wait_backups(self):
-        """Waits until keepalived on each of the other machines could take the virtual IP."""
+        """Waits until each of the other machines could take the virtual IP."""
 
         def states():
-            logs = (written(machine.files / "keepalived") for machine in self.machines)
+            logs = (machine.log(self.vip_service) for machine in self.machines)
             return sorted(log.rpartition("Entering ")[2].partition(" ")[0] for log in logs)
 
         await until("two machines are backups", lambda: states() == ["BACKUP", "BACKUP", "MASTER"])
@@ -137,7 +141,7 @@ class Office:
         """Kills callring or its whole machine, and waits until the virtual IP is elsewhere."""
         if power_cut:
             run(f"ip link set {machine.name} down")
-            await machine.run("systemctl kill --signal=KILL keepalived callring")
+            await machine.run(f"systemctl kill --signal=KILL {self.vip_service} callring")
             await machine.run(f"ip address flush to {VIP}/32")
         else:
             await machine.run("systemctl kill --signal=KILL callring")
@@ -147,9 +151,9 @@ class Office:
 
         await until("the virtual IP has moved", has_moved, every=0.2)
 
-    async def revive(self, machine, services="callring keepalived"):
+    async def revive(self, machine, services=None):
         run(f"ip link set {machine.name} up")
-        await machine.run(f"systemctl start {services}")
+        await machine.run(f"systemctl start {services or 'callring ' + self.vip_service}")
         await self.wait_healthy()
 
     def cdrs(self):

@@ -1,10 +1,11 @@
 #!/usr/bin/python3
 """Stands in for systemctl on a test machine, which has no systemd.
 
-It runs the commands of deploy/callring.service with that unit's user, capabilities, environment and
+It runs the commands of the units in deploy/ with their user, capabilities, environment and
 writable directories. It does not restart a failed service, and applies no system call filter.
 """
 
+import contextlib
 import os
 import pwd
 import select
@@ -19,10 +20,14 @@ from pathlib import Path
 FILES = Path(os.environ["MACHINE_FILES"])
 PROTECTED = ["/etc", "/var/lib", "/var/log", "/var/spool"]
 START_TIMEOUT_S = 90
-UNIT = defaultdict(list)
-for line in Path("/etc/systemd/system/callring.service").read_text().splitlines():
-    key, _, value = line.partition("=")
-    UNIT[key].append(value)
+
+
+def read_unit(service):
+    unit = defaultdict(list)
+    for line in Path(f"/etc/systemd/system/{service}.service").read_text().splitlines():
+        key, _, value = line.partition("=")
+        unit[key].append(value)
+    return unit
 
 
 def main_pid(service):
@@ -48,54 +53,56 @@ def spawn(service, command, **environment):
         )
 
 
-def capabilities(key):
-    names = " ".join(UNIT[key]).split()
+def capabilities(unit, key):
+    names = " ".join(unit[key]).split()
     return "-all" + "".join(f",+{name.removeprefix('CAP_').lower()}" for name in names)
 
 
-def run_in_unit(command, **environment):
-    user = pwd.getpwnam(UNIT["User"][0])
-    writable = [f"/var/lib/{name}" for name in UNIT["StateDirectory"]]
-    writable += [f"/var/log/{name}" for name in UNIT["LogsDirectory"]]
+def run_in_unit(service, command, **environment):
+    unit = read_unit(service)
+    user = pwd.getpwnam((unit["User"] or ["root"])[0])
+    writable = [f"/var/lib/{name}" for name in unit["StateDirectory"]]
+    writable += [f"/var/log/{name}" for name in unit["LogsDirectory"]]
     for path in writable:
         os.makedirs(path, 0o750, exist_ok=True)
         os.chown(path, user.pw_uid, user.pw_gid)
-    writable += filter(os.path.exists, (path.lstrip("-") for path in UNIT["ReadWritePaths"]))
+    writable += filter(os.path.exists, (path.lstrip("-") for path in unit["ReadWritePaths"]))
     script = [f"mount --bind {path} {path}" for path in writable]
     script += [f"mount -o remount,bind,ro {path}" for path in PROTECTED]
-    ambient = capabilities("AmbientCapabilities")
+    ambient = capabilities(unit, "AmbientCapabilities")
     privileges = [f"--reuid={user.pw_uid}", f"--regid={user.pw_gid}", "--no-new-privs"]
     # An unprivileged user namespace has only the user 0, and does not allow setgroups(2).
     privileges += ["--clear-groups" if user.pw_uid else "--keep-groups"]
-    privileges += [f"--bounding-set={capabilities('CapabilityBoundingSet')}"]
+    privileges += [f"--bounding-set={capabilities(unit, 'CapabilityBoundingSet')}"]
     privileges += [f"--inh-caps={ambient}", f"--ambient-caps={ambient}"]
-    environment.update(pair.replace("%S", "/var/lib").split("=") for pair in UNIT["Environment"])
-    environment["LOGS_DIRECTORY"] = ":".join(f"/var/log/{name}" for name in UNIT["LogsDirectory"])
+    environment.update(pair.replace("%S", "/var/lib").split("=") for pair in unit["Environment"])
+    environment["LOGS_DIRECTORY"] = ":".join(f"/var/log/{name}" for name in unit["LogsDirectory"])
     sandbox = ["unshare", "--mount", "sh", "-ec", "; ".join([*script, 'exec "$@"']), "sh"]
     words = [*sandbox, "setpriv", *privileges, *shlex.split(command)]
-    return spawn("callring", words, **environment)
+    return spawn(service, words, **environment)
 
 
-def start_callring():
-    if run_in_unit(UNIT["ExecStartPre"][0]).wait():
+def start_unit(service):
+    unit = read_unit(service)
+    if any(run_in_unit(service, command).wait() for command in unit["ExecStartPre"]):
         sys.exit("ExecStartPre failed")
     notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-    path = f"/run/notify-{os.getpid()}"
+    path = f"/run/notify-{service}-{os.getpid()}"
     notify.bind(path)
     os.chmod(path, 0o666)
-    process = run_in_unit(UNIT["ExecStart"][0], NOTIFY_SOCKET=path)
+    process = run_in_unit(service, unit["ExecStart"][0], NOTIFY_SOCKET=path)
     exited = os.pidfd_open(process.pid)
     while select.select([notify, exited], [], [], START_TIMEOUT_S)[0] == [notify]:
         if b"READY=1" in notify.recv(4096):
             return process
-    sys.exit("callring did not become ready")
+    sys.exit(f"{service} did not become ready")
 
 
 def start(service):
     if main_pid(service):
         return
-    if service == "callring":
-        process = start_callring()
+    if service != "keepalived":
+        process = start_unit(service)
     else:
         # A reboot would clear these. They may name killed processes that nothing has reaped.
         for name in ("keepalived.main", "keepalived.vrrp"):
@@ -105,10 +112,26 @@ def start(service):
     (FILES / f"{service}.pid").write_text(str(process.pid))
 
 
+def kill_session(leader):
+    """Kills every process of a service, and lets none of them react to the end of another."""
+    pids = []
+    for entry in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(ProcessLookupError):
+            if os.getsid(int(entry.name)) == leader:
+                pids.append(int(entry.name))
+    for number in signal.SIGSTOP, signal.SIGKILL:
+        for pid in pids:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, number)
+
+
 def stop(service, number=signal.SIGTERM):
     if pid := main_pid(service):
         exited = os.pidfd_open(pid)
-        (os.killpg if number == signal.SIGKILL else os.kill)(pid, number)
+        if number == signal.SIGKILL:
+            kill_session(pid)
+        else:
+            os.kill(pid, number)
         if not select.select([exited], [], [], START_TIMEOUT_S)[0]:
             sys.exit(f"{service} did not stop")
 
@@ -118,7 +141,7 @@ def main():
     for service in services:
         if verb in ("start", "enable"):
             start(service)
-        elif verb == "stop":
+        elif verb in ("stop", "disable"):
             stop(service)
         elif verb == "kill":
             assert "--signal=KILL" in sys.argv
@@ -127,8 +150,9 @@ def main():
             stop(service)
             start(service)
         elif verb == "reload":
-            command = UNIT["ExecReload"][0].replace("${MAINPID}", str(main_pid(service)))
-            sys.exit(run_in_unit(command).wait())
+            (command,) = read_unit(service)["ExecReload"]
+            command = command.replace("${MAINPID}", str(main_pid(service)))
+            sys.exit(run_in_unit(service, command).wait())
         elif verb == "is-active":
             sys.exit(0 if main_pid(service) else 3)
         else:

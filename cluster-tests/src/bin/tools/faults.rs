@@ -11,7 +11,7 @@ use cluster_tests::faults::scripted::{self, Schedule};
 fn usage() -> String {
     format!(
         "usage: faults [--nodes N | --one-fault] [--seed S] [--seconds T] [--rate R] \
-         [--only KIND,...]\n       faults SCHEDULE\n\nkinds: {:?}\nschedules: {}",
+         [--only KIND,... | --no-faults]\n       faults SCHEDULE\n\nkinds: {:?}\nschedules: {}",
         FaultKind::ALL,
         scripted::ALL.map(|(name, _)| name).join(", ")
     )
@@ -42,6 +42,7 @@ fn parse_options(arguments: &[String]) -> Result<Options, String> {
             "--seconds" => options.duration = Duration::from_secs(number(flag, value()?)?),
             "--rate" => options.rate = number(flag, value()?)?,
             "--only" => only = Some(value()?.split(',').map(kind).collect::<Result<_, _>>()?),
+            "--no-faults" => only = Some(Vec::new()),
             "--one-fault" => options.is_one_fault = true,
             other => return Err(format!("unknown argument {other}")),
         }
