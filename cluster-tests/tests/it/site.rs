@@ -82,6 +82,7 @@ mod transports;
 mod trunks;
 mod twiml;
 mod upgrades;
+mod vip_service;
 mod virtual_ip;
 
 #[test]
@@ -119,6 +120,7 @@ fn every_scenario_has_a_test() {
         trunks::scenarios(),
         twiml::scenarios(),
         upgrades::scenarios(),
+        vip_service::scenarios(),
         virtual_ip::scenarios(),
     ]
     .concat();

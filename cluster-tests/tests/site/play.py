@@ -41,6 +41,7 @@ import development
 import diagnoses
 import documented_apps
 import example_site
+import failover_times
 import interop
 import joins
 import leg_audio
@@ -79,6 +80,7 @@ import twiml_conferences
 import twiml_limits
 import twiml_storage
 import upgrades
+import vip_service
 from hosts import Site
 
 SCENES = {**recipes.SCENES, **deaths.SCENES, **crowds.SCENES, **targets.SCENES, **delays.SCENES}
@@ -113,6 +115,7 @@ SCENES.update(outages.SCENES)
 SCENES.update(upgrades.SCENES)
 SCENES.update({**traces.SCENES, **joins.SCENES, **places.SCENES, **captures.SCENES})
 SCENES.update({**containers.SCENES, **deployment.SCENES, **example_site.SCENES, **billing.SCENES})
+SCENES.update({**failover_times.SCENES, **vip_service.SCENES})
 APART = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
 
 
