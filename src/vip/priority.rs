@@ -9,7 +9,8 @@
 //! | 254 | A holder that reaches some members, but not all. It may have replaced a frozen host. |
 //! | 252 | A holder that reaches all members. |
 //! | 50 to 250 | A backup, by the rank of its address. |
-//! | 2 to 41 | A host that reaches no member, by how long it has been receiving packets since. |
+//! | 42 | A holder that reaches no member, although its link worked when it lost them. |
+//! | 2 to 41 | Another host that reaches no member, by how long it has been receiving packets. |
 //! | 1 | A host that reaches no member and has received nothing, so it is probably unplugged. |
 //!
 //! The last kind does not take the address if two other members could. One of two hosts must take
@@ -41,6 +42,7 @@ const REPLACING_HOLDER: u8 = 254;
 const HOLDER: u8 = 252;
 const FIRST_BACKUP: u8 = 250;
 const LAST_BACKUP: u8 = 50;
+const ISOLATED_HOLDER: u8 = 42;
 const ISOLATED_MAX: u8 = 41;
 const UNPLUGGED: u8 = 1;
 
@@ -80,6 +82,8 @@ pub(super) struct HostState {
 struct Isolation {
     first_packet_at: Option<Instant>,
     last_reported_at: Instant,
+    /// Whether this host held the address and was receiving packets when it lost the members.
+    was_serving: bool,
 }
 
 #[derive(Default)]
@@ -168,10 +172,17 @@ impl PriorityPolicy {
         let isolation = self.isolation.get_or_insert(Isolation {
             first_packet_at: None,
             last_reported_at: now,
+            was_serving: false,
         });
         isolation.last_reported_at = now;
         let is_recent = |time: Instant| now - time < RECENT_PACKET_TIME;
-        if self.last_packet_at.is_some_and(is_recent) {
+        let is_receiving = self.last_packet_at.is_some_and(is_recent);
+        if !was_isolated {
+            isolation.was_serving = is_receiving;
+        }
+        isolation.was_serving &= host.is_holder;
+
+        if is_receiving {
             isolation.first_packet_at.get_or_insert(now);
         } else if !was_isolated {
             // This host may be the unplugged one now, although it was not a moment ago.
@@ -181,6 +192,9 @@ impl PriorityPolicy {
 
     fn priority(&self, report: &Report, host: HostState, now: Instant) -> u8 {
         if let Some(isolation) = &self.isolation {
+            if isolation.was_serving {
+                return ISOLATED_HOLDER;
+            }
             let Some(first_packet_at) = isolation.first_packet_at else {
                 return UNPLUGGED;
             };
@@ -348,6 +362,21 @@ mod tests {
         unplugged.set_isolated(false);
         survivor.set_isolated(false);
         assert!(survivor.after_ms(1_000).unwrap() > unplugged.after_ms(1_000).unwrap());
+    }
+
+    #[test]
+    fn holder_with_a_slow_peer_outranks_a_backup_that_took_the_address_alone() {
+        let [mut backup, mut holder] = [1, 2].map(|number| Host::settled(number, 3));
+        backup.set_isolated(true);
+        assert_eq!(backup.after_ms(10_000), Err(Ineligible::Unplugged));
+        backup.state.received_packets = Some(1);
+        assert!(backup.after_ms(2_000).is_ok());
+        backup.state.is_holder = true;
+
+        holder.state.is_holder = true;
+        holder.state.received_packets = Some(1);
+        holder.set_isolated(true);
+        assert!(holder.after_ms(100).unwrap() > backup.after_ms(60_000).unwrap());
     }
 
     #[test]
