@@ -34,7 +34,7 @@ services:
     network_mode: host
     volumes: ["n1:/pki"]
     depends_on: {pki: {condition: service_completed_successfully}}
-    stop_grace_period: 20s
+    stop_grace_period: 330s
     environment: &environment
       CALLRING_NAME: n1
       CALLRING_SIP: udp://127.0.0.1:5071
