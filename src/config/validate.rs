@@ -44,6 +44,9 @@ pub(super) fn validate(
 
     let virtual_ip = raw.virtual_ip.as_ref();
     let virtual_ip = virtual_ip.and_then(|table| VirtualIp::validate(check, table));
+    if let Some(virtual_ip) = &virtual_ip {
+        virtual_ip.check_is_unused(check, raw);
+    }
     let virtual_address = virtual_ip.as_ref().map(|virtual_ip| virtual_ip.address);
     let sip = validate_listeners(check, &raw.listeners, virtual_address);
     check_tls_listeners(check, raw, &sip);

@@ -2,10 +2,14 @@
 
 use std::net::IpAddr;
 
+use callring_proto::base::flow::host_of;
 use callring_runtime::config_reader::keys::GivenValues;
 use callring_runtime::config_reader::{Sourced, Validator};
+use ipnet::IpNet;
 
 use super::keys::virtual_ip::{ADDRESS, INTERFACE, ON_ACQUIRE};
+use super::keys::{cluster, peer};
+use super::raw::RawConfig;
 
 /// The longest name of a network interface on Linux.
 const INTERFACE_NAME_MAX: usize = 15;
@@ -37,15 +41,75 @@ impl VirtualIp {
             .map_err(|text| check.error(given, text))
             .ok()?;
 
-        Some(Self {
+        let virtual_ip = Self {
             address,
             prefix_length,
             interface,
             on_acquire: ON_ACQUIRE
                 .given(&table.value)
                 .map(|given| given.value.clone()),
-        })
+        };
+
+        let network = prefix_length.and_then(|length| IpNet::new(address, length).ok());
+        if let Some(Err(text)) = network.map(|network| virtual_ip.check_not_broadcast(network)) {
+            check.error(given, text);
+        }
+        Some(virtual_ip)
     }
+
+    /// Reports each seed and each peer that has the address. A peer's network may contain it.
+    pub(super) fn check_is_unused(&self, check: &mut Validator, raw: &RawConfig) {
+        let address = self.address;
+        let mut refuse = |values: &[Sourced<String>], owner: &str| {
+            for given in values
+                .iter()
+                .filter(|given| single_ip(&given.value) == Some(address))
+            {
+                let text = format!(
+                    "{address} is both the virtual IP and the address of {owner}; correct this \
+                     value, or set [virtual_ip] `address` to an unused address"
+                );
+                check.error(given, text);
+            }
+        };
+
+        refuse(cluster::SEEDS.given(raw), "a seed");
+        for table in &raw.peers {
+            refuse(peer::SOURCES.given(table), "a peer");
+            refuse(peer::ADDRESS.given(table), "a peer");
+        }
+    }
+
+    /// Checks that the address is not the broadcast address of `network`.
+    pub(crate) fn check_not_broadcast(&self, network: IpNet) -> Result<(), String> {
+        let address = self.address;
+        // IPv6 has no broadcast, and neither has a network of one or two addresses (RFC 3021).
+        if address.is_ipv4() && network.prefix_len() < 31 && network.broadcast() == address {
+            return Err(format!(
+                "{address} is the broadcast address of {}; set [virtual_ip] `address` to an unused \
+                 address on that network",
+                network.trunc()
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// Returns the IP address in `IP`, `HOST:PORT`, a SIP URI or a network of one address.
+fn single_ip(text: &str) -> Option<IpAddr> {
+    if let Ok(network) = text.parse::<IpNet>() {
+        return (network.prefix_len() == network.max_prefix_len()).then(|| network.addr());
+    }
+
+    let text = text
+        .strip_prefix("sip:")
+        .or_else(|| text.strip_prefix("sips:"))
+        .unwrap_or(text);
+    let host_port = text.split(';').next()?.rsplit('@').next()?;
+    host_port
+        .parse()
+        .or_else(|_| host_of(host_port).parse())
+        .ok()
 }
 
 /// Parses `IP` or `IP/LENGTH`.

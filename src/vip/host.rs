@@ -65,10 +65,13 @@ impl Interface {
             assigned.iter().filter(is_usable).min_by_key(preference),
             name,
         ) {
-            (Some(own), _) => Ok(Self {
-                name: own.interface.clone(),
-                vrrp_address: own.network.addr(),
-            }),
+            (Some(own), _) => {
+                virtual_ip.check_not_broadcast(own.network)?;
+                Ok(Self {
+                    name: own.interface.clone(),
+                    vrrp_address: own.network.addr(),
+                })
+            }
             (None, Some(name)) => Err(format!(
                 "this host has no interface {name} with an IPv{} address of its own; correct \
                  [virtual_ip] `interface`, or assign one (see `ip address`)",
@@ -168,6 +171,17 @@ mod tests {
             "eth0 10.0.0.1"
         );
         assert_eq!(select("fd00::9", Some("eth1")).unwrap(), "eth1 2001:db8::1");
+    }
+
+    #[test]
+    fn broadcast_address_of_the_interface_is_refused() {
+        for interface in [None, Some("eth0")] {
+            let error = select("10.0.0.255", interface).unwrap_err();
+            assert!(
+                error.contains("broadcast address of 10.0.0.0/24"),
+                "{error}"
+            );
+        }
     }
 
     #[test]

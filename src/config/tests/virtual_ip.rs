@@ -24,6 +24,10 @@ fn invalid_values_are_reported() {
         ("interface = 'eth0'", "`address` is missing"),
         ("address = '10.0.0.10:5060'", "without a port"),
         ("address = '0.0.0.0'", "cannot be a virtual IP"),
+        (
+            "address = '10.0.0.255/24'",
+            "broadcast address of 10.0.0.0/24",
+        ),
         ("address = '10.0.0.10/33'", "expected 1 to 32"),
         ("address = '10.0.0.10'\ninterface = 'a b'", "interface name"),
     ] {
@@ -108,5 +112,34 @@ fn contradictions_are_reported() {
     ] {
         let error = load_file(&text).unwrap_err();
         assert!(error.contains(expected), "{text}: {error}");
+    }
+}
+
+#[test]
+fn address_of_a_seed_or_a_peer_is_refused() {
+    let member = file(&["'udp://10.0.0.1'"]) + "[node]\nname = 'a'\n[cluster]\npki = 'pki'\n";
+    let peer = |keys: &str| format!("{member}[[peer]]\nname = 'p'\n{keys}");
+    for (text, owner) in [
+        (format!("{member}seeds = ['10.0.0.10:7060']"), "a seed"),
+        (peer("sources = ['10.0.0.10']"), "a peer"),
+        (peer("sources = ['10.0.0.10/32']"), "a peer"),
+        (
+            peer("sources = ['10.0.0.0/24']\naddress = ['sip:10.0.0.10:5080']"),
+            "a peer",
+        ),
+    ] {
+        let error = load_file(&text).unwrap_err();
+        let expected = format!("both the virtual IP and the address of {owner}");
+        assert!(error.contains(&expected), "{text}: {error}");
+    }
+
+    load_file(&peer("sources = ['10.0.0.0/24']\naddress = ['10.0.0.100']")).unwrap();
+}
+
+#[test]
+fn last_address_of_a_network_without_broadcast_is_accepted() {
+    for address in ["10.0.0.255/31", "10.0.0.255/32", "fd00::ff/120"] {
+        let text = format!("[virtual_ip]\naddress = '{address}'");
+        load_file(&text).unwrap();
     }
 }
