@@ -17,11 +17,10 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 const SUBJECT: &str = "SIP address";
 
 pub(super) async fn check(config: &Config) -> Vec<Finding> {
-    let clustered = config.cluster.is_some();
     let mut findings = Vec::new();
     for listener in &config.sip {
         findings.push(match resolve(listener).await {
-            Ok(addresses) => assess(listener, &addresses, clustered),
+            Ok(addresses) => assess(listener, &addresses, config),
             Err(finding) => finding,
         });
     }
@@ -72,7 +71,7 @@ async fn resolve(listener: &SipListener) -> Result<Vec<IpAddr>, Finding> {
     })
 }
 
-fn assess(listener: &SipListener, addresses: &[IpAddr], clustered: bool) -> Finding {
+fn assess(listener: &SipListener, addresses: &[IpAddr], config: &Config) -> Finding {
     let shown = advertised_address(listener);
     let is_loopback = addresses.iter().all(IpAddr::is_loopback);
 
@@ -96,7 +95,15 @@ fn assess(listener: &SipListener, addresses: &[IpAddr], clustered: bool) -> Find
             SUBJECT,
             format!("{shown} must stay reachable if this node fails (scope \"cluster\")"),
         ),
-        Scope::Node if clustered => Finding::warn(
+        Scope::Node if let Some(virtual_ip) = virtual_ip_instead_of(listener, config) => {
+            Finding::ok(
+                SUBJECT,
+                format!(
+                    "{shown} reaches only this node; give endpoints the virtual IP {virtual_ip}"
+                ),
+            )
+        }
+        Scope::Node if config.cluster.is_some() => Finding::warn(
             SUBJECT,
             format!(
                 "{shown} is unreachable if this node fails: an endpoint that then sends an \
@@ -106,6 +113,25 @@ fn assess(listener: &SipListener, addresses: &[IpAddr], clustered: bool) -> Find
         ),
         Scope::Node => Finding::ok(SUBJECT, shown),
     }
+}
+
+/// Returns the virtual IP, if endpoints can use it instead of `listener`. It stands in only for the
+/// node's first own address, because further addresses are on other networks.
+fn virtual_ip_instead_of(listener: &SipListener, config: &Config) -> Option<IpAddr> {
+    let virtual_ip = config.virtual_ip.as_ref()?.address;
+    let (shared, own): (Vec<_>, Vec<_>) = config
+        .sip
+        .iter()
+        .partition(|other| other.virtual_ip.is_some());
+
+    let first_own = own
+        .iter()
+        .map(|own| own.listen.ip())
+        .find(|own| own.is_ipv4() == virtual_ip.is_ipv4() && !own.is_loopback());
+    let has_transport = shared
+        .iter()
+        .any(|shared| shared.transport == listener.transport);
+    (has_transport && first_own == Some(listener.listen.ip())).then_some(virtual_ip)
 }
 
 /// Returns the address that the listener advertises.

@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use callring_runtime::http::server::listeners::Loopback;
 use callring_runtime::listeners::open_tcp;
+use callring_runtime::node::SipListener;
 use callring_runtime::pki;
 use callring_runtime::quic::probe;
 use callring_runtime::udp::{BindOptions, open};
@@ -30,14 +31,7 @@ pub(super) async fn check(config: &Config) -> Vec<Finding> {
     let mut findings = Vec::new();
 
     for listener in &config.sip {
-        if listener.transport.is_stream() {
-            // `false` disables `IP_FREEBIND`, so the bind fails if this host lacks the address.
-            let bound = open_tcp(listener.listen, false).map(drop);
-            let address = format!("tcp {}", listener.listen);
-            findings.push(assess(SIP_PORT, &address, bound, running_node));
-        } else {
-            findings.push(udp_port(SIP_PORT, listener.listen, running_node));
-        }
+        findings.push(sip_port(listener, running_node));
     }
     if let Some(cluster) = &config.cluster {
         findings.push(udp_port("cluster port", cluster.listen, running_node));
@@ -83,6 +77,26 @@ async fn is_running(config: &Config) -> bool {
     };
     let response = timeout(NAME_TIMEOUT, client.get_async::<Draining>("/v1/drain")).await;
     matches!(response, Ok(Ok(state)) if state.name == config.name)
+}
+
+fn sip_port(listener: &SipListener, running_node: Option<&str>) -> Finding {
+    let listen = listener.listen;
+    let (address, bound) = if listener.transport.is_stream() {
+        // `false` disables `IP_FREEBIND`, so the bind fails if this host lacks the address.
+        (format!("tcp {listen}"), open_tcp(listen, false).map(drop))
+    } else {
+        (
+            format!("udp {listen}"),
+            open(listen, BindOptions::default()).map(drop),
+        )
+    };
+
+    let is_elsewhere = matches!(&bound, Err(error) if error.kind() == ErrorKind::AddrNotAvailable);
+    if is_elsewhere && listener.virtual_ip == Some(listen.ip()) {
+        let text = format!("{address} is served whenever this host holds the virtual IP");
+        return Finding::ok(SIP_PORT, text);
+    }
+    assess(SIP_PORT, &address, bound, running_node)
 }
 
 fn udp_port(subject: &str, listen: SocketAddr, running_node: Option<&str>) -> Finding {

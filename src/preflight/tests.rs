@@ -86,3 +86,51 @@ async fn allowed_callers_are_reported() {
     let findings = found(&text(peer)).await;
     assert_eq!(of(&findings, "callers").text, "restricted to: carrier");
 }
+
+/// Returns the configuration of a member with these listeners and the virtual IP 192.0.2.10.
+fn member_with_virtual_ip(listeners: &[&str]) -> Config {
+    let tables = listeners
+        .iter()
+        .map(|url| format!("[[sip.listener]]\nlisten = '{url}'\n"));
+    let text = String::from_iter(tables)
+        + "[virtual_ip]\naddress = '192.0.2.10'\ninterface = 'nonexistent0'\n\
+           [node]\nname = 'a'\n[cluster]\nlisten = '127.0.0.1:0'\npki = '/nonexistent'\n\
+           [admin]\nlisten = '127.0.0.1:0'";
+    Config::load(Some(("c", &text)), &Env::default(), &Flags::default()).unwrap()
+}
+
+#[tokio::test]
+async fn own_address_is_a_warning_only_where_the_virtual_ip_does_not_replace_it() {
+    use Level::{Ok, Warn};
+    let levels = async |listeners: &[&str]| {
+        let findings = advertised::check(&member_with_virtual_ip(listeners)).await;
+        Vec::from_iter(findings.into_iter().map(|finding| finding.level))
+    };
+
+    assert_eq!(
+        levels(&["udp://192.0.2.1", "tcp://192.0.2.1"]).await,
+        [Ok; 4]
+    );
+    assert_eq!(
+        levels(&["udp://192.0.2.10", "tcp://192.0.2.1"]).await,
+        [Ok, Warn]
+    );
+    assert_eq!(
+        levels(&["udp://192.0.2.1", "udp://198.51.100.1"]).await,
+        [Ok, Warn, Ok]
+    );
+}
+
+#[tokio::test]
+async fn virtual_ip_on_another_host_is_no_warning() {
+    let config = member_with_virtual_ip(&["udp://192.0.2.10", "tcp://192.0.2.10"]);
+    for finding in &ports::check(&config).await[..2] {
+        assert_eq!(finding.level, Level::Ok, "{finding:?}");
+    }
+}
+
+#[test]
+fn virtual_ip_without_an_interface_fails() {
+    let findings = virtual_ip::check(&member_with_virtual_ip(&[]));
+    assert_eq!(of(&findings, "virtual IP").level, Level::Fail);
+}

@@ -7,8 +7,8 @@ use crate::vip::{keepalived, nftables, protocol};
 
 const SUBJECT: &str = "virtual IP";
 
-/// Each problem is only a warning, because the node starts all the same, and another program may
-/// assign the address.
+/// An address that fits no interface is a failure. A missing program or privilege is only a
+/// warning, because another user or another program may assign the address.
 pub(super) fn check(config: &Config) -> Vec<Finding> {
     let Some(virtual_ip) = &config.virtual_ip else {
         return Vec::new();
@@ -21,11 +21,15 @@ pub(super) fn check(config: &Config) -> Vec<Finding> {
         return vec![Finding::ok(SUBJECT, text)];
     }
 
+    let mut findings = vec![match Interface::find(virtual_ip) {
+        Ok(Interface { name, vrrp_address }) => Finding::ok(
+            SUBJECT,
+            format!("{address} goes on {name}, and VRRP uses {vrrp_address}"),
+        ),
+        Err(text) => Finding::fail(SUBJECT, text),
+    }];
+
     let mut results = vec![
-        Interface::find(virtual_ip).map(|interface| {
-            let Interface { name, vrrp_address } = interface;
-            format!("{address} goes on {name}, and VRRP uses {vrrp_address}")
-        }),
         keepalived::check_installed().map(|version| format!("keepalived {version} is installed")),
         host::check_privileges().map(|()| "this user may run `callring vip`".to_owned()),
     ];
@@ -37,5 +41,6 @@ pub(super) fn check(config: &Config) -> Vec<Finding> {
         Ok(text) => Finding::ok(SUBJECT, text),
         Err(text) => Finding::warn(SUBJECT, text),
     };
-    results.into_iter().map(finding).collect()
+    findings.extend(results.into_iter().map(finding));
+    findings
 }

@@ -190,20 +190,21 @@ async def problems(site):
     table = f'[virtual_ip]\naddress = "{VIP}"\n'
     listener = f'[[sip.listener]]\nlisten = "tcp://{VIP}:5060"\n'
 
-    async def is_reported(remedy, prefix=""):
+    async def is_reported(remedy, prefix="", level="warn"):
         code, output = await machine.attempt(f"{prefix} callring vip {options}")
         assert code == 1 and remedy in output, output
-        _, output = await machine.attempt(f"{prefix} callring preflight {options} --json")
-        warnings = [one["text"] for one in json.loads(output) if one["level"] == "warn"]
-        assert any(remedy in warning for warning in warnings), output
+        preflight = f"{prefix} callring preflight {options} --json 2>/dev/null"
+        _, output = await machine.attempt(preflight)
+        texts = [one["text"] for one in json.loads(output) if one["level"] == level]
+        assert any(remedy in text for text in texts), output
 
     machine.configure(listener)
     code, output = await machine.attempt(f"callring vip {options}")
     assert code == 1 and "add the table [virtual_ip]" in output, output
     machine.configure(table.replace(VIP, "198.51.100.10") + listener)
-    await is_reported("set `interface`")
+    await is_reported("set `interface`", level="fail")
     machine.configure(table + 'interface = "eth7"\n' + listener)
-    await is_reported("no interface eth7")
+    await is_reported("no interface eth7", level="fail")
 
     machine.configure(table + listener)
     await is_reported(
