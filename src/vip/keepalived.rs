@@ -35,6 +35,8 @@ const BASE_PRIORITY: i16 = 1;
 const FAULT: i16 = -254;
 /// keepalived exits about a second after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest wait for a `callring vip` that is still stopping.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 /// keepalived is not restarted if it has exited with an error within this time after its start.
 const START_TIME: Duration = Duration::from_secs(5);
 /// Parts of the messages that keepalived logs at every start, reload or change of priority.
@@ -151,7 +153,7 @@ impl Instance {
 
 /// A directory for keepalived's files that only root can enter. Its lock keeps a second `callring
 /// vip` from managing the same address.
-struct RuntimeDir {
+pub(super) struct RuntimeDir {
     path: PathBuf,
     _lock: File,
 }
@@ -163,17 +165,44 @@ impl RuntimeDir {
             .map_err(|error| format!("cannot read /proc/self/ns/net: {error}; mount /proc"))?;
         let path = Path::new(RUNTIME_DIR).join(format!("{address}-{}", namespace.ino()));
 
-        let created = DirBuilder::new().recursive(true).mode(0o700).create(&path);
-        let lock = created.and_then(|()| File::open(&path)).map_err(|error| {
-            format!(
+        match Self::lock(&path, LOCK_TIMEOUT) {
+            Ok(Some(dir)) => Ok(dir),
+            Ok(None) => Err(format!(
+                "another `callring vip` manages {address} on this host; stop it first"
+            )),
+            Err(error) => Err(format!(
                 "cannot create {}: {error}; make /run writable",
                 path.display()
-            )
-        })?;
-        flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|_| {
-            format!("another `callring vip` manages {address} on this host; stop it first")
-        })?;
-        Ok(Self { path, _lock: lock })
+            )),
+        }
+    }
+
+    /// Creates and locks the directory. Returns `None` if it is still locked after `timeout`.
+    fn lock(path: &Path, timeout: Duration) -> io::Result<Option<Self>> {
+        let deadline = Instant::now() + timeout;
+        loop {
+            let is_last_attempt = Instant::now() >= deadline;
+            match Self::try_lock(path) {
+                Ok(None) if !is_last_attempt => {}
+                // A predecessor removes the directory before it releases the lock.
+                Err(error) if error.kind() == io::ErrorKind::NotFound && !is_last_attempt => {}
+                outcome => return outcome,
+            }
+            thread::sleep(Duration::from_millis(20));
+        }
+    }
+
+    fn try_lock(path: &Path) -> io::Result<Option<Self>> {
+        DirBuilder::new().recursive(true).mode(0o700).create(path)?;
+        let lock = File::open(path)?;
+
+        // The lock of a directory that has been replaced since it was opened excludes no process.
+        let is_locked = flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok()
+            && lock.metadata()?.ino() == fs::metadata(path)?.ino();
+        Ok(is_locked.then(|| Self {
+            path: path.to_owned(),
+            _lock: lock,
+        }))
     }
 
     /// Replaces a file in one step, so that keepalived never reads a part of it.
@@ -315,6 +344,12 @@ impl Keepalived {
         })
     }
 
+    /// Stops keepalived. The next `callring vip` waits until the returned directory is dropped.
+    pub(super) fn stop(self) -> RuntimeDir {
+        drop(self.process);
+        self.dir
+    }
+
     fn spawn(dir: &RuntimeDir) -> Result<Process, String> {
         Process::start(&dir.path).map_err(|error| format!("cannot start keepalived: {error}"))
     }
@@ -365,6 +400,23 @@ impl Keepalived {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn lock_waits_for_a_predecessor_that_is_stopping() {
+        let path = std::env::temp_dir().join(format!("callring-vip-lock-{}", std::process::id()));
+        let lock = |timeout| RuntimeDir::lock(&path, timeout).unwrap();
+        let predecessor = lock(Duration::ZERO).unwrap();
+        assert!(lock(Duration::from_millis(50)).is_none());
+
+        let stopping = thread::spawn(|| {
+            thread::sleep(Duration::from_millis(100));
+            drop(predecessor);
+        });
+        let successor = lock(Duration::from_secs(60)).unwrap();
+        stopping.join().unwrap();
+        successor.write(TRACK_FILE, "0").unwrap();
+        assert!(lock(Duration::ZERO).is_none());
+    }
 
     #[test]
     fn router_id_is_the_same_in_every_release() {

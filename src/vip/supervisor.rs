@@ -196,7 +196,8 @@ impl Supervisor {
     fn stop(self) -> Result<(), String> {
         let address = self.keepalived.instance().virtual_ip.address;
         drop(self.on_acquire);
-        drop(self.keepalived);
+        // The lock outlasts the removal of the rule, which could otherwise hit a successor's rule.
+        let _locked_dir = self.keepalived.stop();
 
         if self.tcp_ports.is_empty() {
             return Ok(());
