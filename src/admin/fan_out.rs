@@ -207,6 +207,8 @@ pub(super) struct FanOut {
     pub(super) reloads: SharedReloadState,
     /// The addresses of the SIP listeners with `scope = "cluster"`, which outlive this node.
     virtual_ips: Arc<[IpAddr]>,
+    /// Whether any SIP listener has `scope = "cluster"`, including one on a wildcard address.
+    has_cluster_scope: bool,
 }
 
 /// Returns the IP addresses of the SIP listeners with `scope = "cluster"`, except for wildcards.
@@ -248,6 +250,9 @@ impl FanOut {
             node_api,
             reloads: Arc::default(),
             virtual_ips: virtual_ips(settings).collect(),
+            has_cluster_scope: settings
+                .iter()
+                .any(|setting| setting.key == "scope" && setting.value == "cluster"),
             media: Arc::default(),
             streams: None,
             tracer: Arc::default(),
@@ -334,6 +339,7 @@ impl FanOut {
             restart_pending: reloads.restart_pending.clone(),
             passwords: reloads.passwords.clone(),
             virtual_ips: self.virtual_ips.to_vec(),
+            lacks_cluster_scope: !self.has_cluster_scope,
             vip: self.vip.get().map(|vip| vip.summary()),
             sip_certificates: stream_stats.unwrap_or_default().certificates,
             cluster_certificates: keyring

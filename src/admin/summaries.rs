@@ -75,6 +75,9 @@ pub(super) struct NodeSummary {
     /// The addresses of the SIP listeners with `scope = "cluster"`, which outlive the node.
     #[serde(default)]
     pub(super) virtual_ips: Vec<IpAddr>,
+    /// Whether none of its SIP listeners has cluster scope. Release 0.1.2 does not report this.
+    #[serde(default)]
+    pub(super) lacks_cluster_scope: bool,
     /// The state of its `[virtual_ip]`, if it has that table.
     #[serde(default)]
     pub(super) vip: Option<VipSummary>,
@@ -99,6 +102,9 @@ pub(super) struct VipSummary {
     pub(super) is_held: bool,
     /// Whether `callring vip` follows the node.
     pub(super) is_managed: bool,
+    /// Whether the host has kept the address ever since its `callring vip` disconnected.
+    #[serde(default)]
+    pub(super) is_abandoned: bool,
 }
 
 impl NodeSummary {

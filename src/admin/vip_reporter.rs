@@ -77,6 +77,8 @@ pub(super) struct VipState {
     members: Mutex<BTreeMap<NodeId, PolledMember>>,
     is_stopping: AtomicBool,
     has_unresponsive_shard: AtomicBool,
+    /// `callring vip` has disconnected, and the address has not left this host since.
+    awaits_release: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -108,15 +110,10 @@ pub(crate) struct VipReporter {
 impl VipReporter {
     /// Listens for the `callring vip` that manages `address`.
     pub(crate) fn start(handler: &AdminHandler, address: IpAddr, tcp_ports: BTreeSet<u16>) -> Self {
-        let state = handler.fan_out.vip.get_or_init(|| {
-            Arc::new(VipState {
-                address,
-                candidate: Mutex::default(),
-                members: Mutex::default(),
-                is_stopping: AtomicBool::new(false),
-                has_unresponsive_shard: AtomicBool::new(false),
-            })
-        });
+        let state = handler
+            .fan_out
+            .vip
+            .get_or_init(|| Arc::new(VipState::new(address)));
         let server = Server {
             handler: handler.clone(),
             state: state.clone(),
@@ -150,12 +147,43 @@ impl VipReporter {
 }
 
 impl VipState {
+    fn new(address: IpAddr) -> Self {
+        Self {
+            address,
+            candidate: Mutex::default(),
+            members: Mutex::default(),
+            is_stopping: AtomicBool::new(false),
+            has_unresponsive_shard: AtomicBool::new(false),
+            awaits_release: AtomicBool::new(false),
+        }
+    }
+
     pub(super) fn summary(&self) -> VipSummary {
+        let is_held = !is_unassigned(self.address);
+        let is_managed = locked(&self.candidate).is_some();
         VipSummary {
             address: self.address,
-            is_held: !is_unassigned(self.address),
-            is_managed: locked(&self.candidate).is_some(),
+            is_held,
+            is_managed,
+            is_abandoned: is_held && !is_managed && self.awaits_release.load(Ordering::Relaxed),
         }
+    }
+
+    fn on_disconnect(&self) {
+        if locked(&self.candidate).take().is_some() {
+            self.awaits_release.store(true, Ordering::Relaxed);
+        }
+        locked(&self.members).clear();
+    }
+
+    /// Notes when the address leaves this host. If it returns without `callring vip`, another
+    /// program manages it.
+    async fn watch_release(&self) -> Infallible {
+        while self.awaits_release.load(Ordering::Relaxed) && !is_unassigned(self.address) {
+            sleep(POLL_INTERVAL).await;
+        }
+        self.awaits_release.store(false, Ordering::Relaxed);
+        std::future::pending().await
     }
 
     fn is_leaving(&self, view: &View) -> bool {
@@ -186,7 +214,11 @@ impl Server {
         };
 
         loop {
-            let Ok((stream, _)) = listener.accept().await else {
+            let accepted = tokio::select! {
+                accepted = listener.accept() => accepted,
+                never = self.state.watch_release() => match never {},
+            };
+            let Ok((stream, _)) = accepted else {
                 // The process may be out of file descriptors.
                 sleep(POLL_INTERVAL).await;
                 continue;
@@ -201,8 +233,7 @@ impl Server {
                 closed = self.report_to(Connection::new(stream)) => closed,
                 never = self.watch_shards() => match never {},
             };
-            *locked(&self.state.candidate) = None;
-            locked(&self.state.members).clear();
+            self.state.on_disconnect();
             warn!(%error, "`callring vip` has disconnected; this host cannot hold the virtual IP");
         }
     }
@@ -331,4 +362,32 @@ impl Server {
 fn others(view: &View) -> impl Iterator<Item = &MemberInfo> {
     let members = view.members().iter();
     members.filter(|member| member.id.node != view.me.node)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    fn disconnect(state: &VipState) {
+        *locked(&state.candidate) = Some(Candidate {
+            vrrp_address: [192, 0, 2, 2].into(),
+            is_eligible: true,
+        });
+        state.on_disconnect();
+        assert!(state.watch_release().now_or_never().is_none());
+    }
+
+    #[tokio::test]
+    async fn address_is_abandoned_only_while_it_stays_after_a_disconnection() {
+        let holder = VipState::new([127, 0, 0, 1].into());
+        assert!(!holder.summary().is_abandoned);
+        disconnect(&holder);
+        assert!(holder.summary().is_abandoned);
+
+        let backup = VipState::new([192, 0, 2, 1].into());
+        disconnect(&backup);
+        assert!(!backup.awaits_release.load(Ordering::Relaxed));
+    }
 }

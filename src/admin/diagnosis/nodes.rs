@@ -23,6 +23,7 @@ pub(super) fn check_nodes(observed: &Observations<'_>, report: &mut Report) {
     if observed.unreachable.is_empty() {
         check_addresses(observed.nodes, report);
     }
+    check_virtual_ip_tables(observed, report);
     check_virtual_ips(observed.nodes, report);
 
     for (name, node) in observed.nodes {
@@ -76,8 +77,8 @@ fn check_addresses(nodes: &[(String, &NodeSummary)], report: &mut Report) {
     }
 }
 
-/// Reports a virtual IP with several holders, and a node that lacks `callring vip` although others
-/// have it.
+/// Reports a virtual IP with several holders, a holder that has lost its `callring vip`, and a node
+/// that lacks `callring vip` although others have it.
 fn check_virtual_ips(nodes: &[(String, &NodeSummary)], report: &mut Report) {
     let mut by_address = BTreeMap::<IpAddr, Vec<_>>::new();
     for (name, node) in nodes {
@@ -99,14 +100,75 @@ fn check_virtual_ips(nodes: &[(String, &NodeSummary)], report: &mut Report) {
             report.degraded("address_duplicated", &address.to_string(), text);
         }
 
-        if hosts.iter().any(|(_, vip)| vip.is_managed) {
-            for (name, _) in hosts.iter().filter(|(_, vip)| !vip.is_managed) {
+        let has_managed_host = hosts.iter().any(|(_, vip)| vip.is_managed);
+        for (name, vip) in hosts.iter().filter(|(_, vip)| !vip.is_managed) {
+            if vip.is_abandoned {
                 let text = format!(
-                    "{name} cannot take the virtual IP {address}; run `systemctl enable --now \
-                     callring-vip` there"
+                    "{name} holds the virtual IP {address}, but its `callring vip` has gone, so \
+                     nothing would release the address; run `systemctl restart callring-vip` there"
+                );
+                report.degraded("vip_abandoned", name, text);
+            } else if has_managed_host {
+                // During the switch from a hand-written keepalived, that program has the address.
+                let state = match vip.is_held {
+                    true => format!("holds the virtual IP {address} without `callring vip`"),
+                    false => format!("cannot take the virtual IP {address}"),
+                };
+                let text = format!(
+                    "{name} {state}; run `systemctl enable --now callring-vip` there, or \
+                     `systemctl restart callring-vip` if it has run since before a change to \
+                     [virtual_ip]"
                 );
                 report.ok("vip_not_running", name, text);
             }
+        }
+    }
+}
+
+/// Reports each node whose `[virtual_ip]` is missing, or has another address than most others have.
+/// Only nodes of the same role and site are compared, because edges and each site can have their
+/// own.
+fn check_virtual_ip_tables(observed: &Observations<'_>, report: &mut Report) {
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for (name, node) in observed.nodes {
+        if let Some(member) = observed.members.iter().find(|member| member.name == *name) {
+            let group = groups.entry((&member.role, &member.site)).or_default();
+            group.push((name.as_str(), *node));
+        }
+    }
+
+    for group in groups.values() {
+        let mut names_by_address = BTreeMap::<IpAddr, Vec<&str>>::new();
+        for (name, node) in group {
+            if let Some(vip) = node.vip {
+                names_by_address.entry(vip.address).or_default().push(name);
+            }
+        }
+
+        for (name, node) in group {
+            let own = node.vip.map(|vip| vip.address);
+            let others = names_by_address
+                .iter()
+                .filter(|(address, _)| Some(**address) != own);
+            let Some((address, names)) = others.max_by_key(|(_, names)| names.len()) else {
+                continue;
+            };
+
+            let difference = match own {
+                Some(own) if names_by_address[&own].len() <= names.len() => {
+                    format!("the virtual IP {own}")
+                }
+                // A listener with cluster scope replaces the table for a hand-written keepalived.
+                None if node.lacks_cluster_scope => "no [virtual_ip]".to_owned(),
+                _ => continue,
+            };
+            let text = format!(
+                "{name} has {difference}, so it cannot take over {address} from {}; give these \
+                 nodes the same [virtual_ip] `address`, then restart callring and callring-vip \
+                 where it has changed",
+                names.join(", ")
+            );
+            report.degraded("vip_differs", name, text);
         }
     }
 }
@@ -199,6 +261,9 @@ fn check_passwords(nodes: &[(String, &NodeSummary)], report: &mut Report) {
 mod tests {
     use super::Verdict::{Critical, Degraded};
     use super::*;
+    use crate::admin::api::Member;
+    use crate::admin::diagnosis::Finding;
+    use crate::admin::summaries::VipSummary;
 
     /// Returns the findings for the nodes `a` and `b`, of which `change` alters the second.
     fn check(change: impl FnOnce(&mut NodeSummary)) -> Vec<(Verdict, &'static str, String)> {
@@ -233,10 +298,11 @@ mod tests {
     fn virtual_ip_needs_one_holder_and_its_service_on_every_host() {
         let problems = |held: [bool; 2], managed: [bool; 2]| {
             let [a, b] = [0, 1].map(|at| NodeSummary {
-                vip: Some(crate::admin::summaries::VipSummary {
+                vip: Some(VipSummary {
                     address: [192, 0, 2, 1].into(),
                     is_held: held[at],
                     is_managed: managed[at],
+                    is_abandoned: false,
                 }),
                 ..NodeSummary::default()
             });
@@ -254,6 +320,97 @@ mod tests {
         assert_eq!(problems([false; 2], [true; 2]), ["address_unassigned"]);
         assert_eq!(problems([true; 2], [true; 2]), ["address_duplicated"]);
         assert_eq!(problems([true, false], [true, false]), ["vip_not_running"]);
+    }
+
+    /// Returns a backup with `callring vip` for the address 192.0.2.`host`.
+    fn with_table(host: u8) -> NodeSummary {
+        NodeSummary {
+            vip: Some(VipSummary {
+                address: [192, 0, 2, host].into(),
+                is_held: false,
+                is_managed: true,
+                is_abandoned: false,
+            }),
+            ..NodeSummary::default()
+        }
+    }
+
+    /// Returns the findings about virtual IPs for the members `a` and `b`, which have 192.0.2.10,
+    /// and for `c`.
+    fn check_third(node: &NodeSummary, role: &str, site: &str) -> Vec<Finding> {
+        let member = |name: &str, role: &str, site: &str| -> Member {
+            let fields = serde_json::json!({
+                "name": name, "role": role, "site": site, "state": "alive", "draining": false,
+                "zone": "", "weight": 1, "incarnation": 1, "sip": [], "version": "",
+                "config_hash": "",
+            });
+            serde_json::from_value(fields).unwrap()
+        };
+        let usual = with_table(10);
+        let observed = Observations {
+            nodes: &[
+                ("a".into(), &usual),
+                ("b".into(), &usual),
+                ("c".into(), node),
+            ],
+            members: &[
+                member("a", "member", ""),
+                member("b", "member", ""),
+                member("c", role, site),
+            ],
+            ..Observations::default()
+        };
+
+        let mut report = Report::default();
+        check_nodes(&observed, &mut report);
+        let mut findings = report.finish();
+        findings.retain(|finding| finding.problem.starts_with("vip_"));
+        findings
+    }
+
+    fn assert_only(findings: &[Finding], verdict: Verdict, text: &str) {
+        assert_eq!(findings.len(), 1, "{findings:?}");
+        assert_eq!((findings[0].verdict, &*findings[0].subject), (verdict, "c"));
+        assert!(findings[0].advice.contains(text), "{findings:?}");
+    }
+
+    #[test]
+    fn other_or_missing_virtual_ip_degrades_within_a_role_and_site() {
+        let without_table = NodeSummary {
+            lacks_cluster_scope: true,
+            ..NodeSummary::default()
+        };
+        for (node, text) in [
+            (with_table(11), "c has the virtual IP 192.0.2.11"),
+            (without_table, "c has no [virtual_ip]"),
+        ] {
+            assert_only(&check_third(&node, "member", ""), Degraded, text);
+            assert_eq!(check_third(&node, "edge", ""), []);
+            assert_eq!(check_third(&node, "member", "west"), []);
+        }
+
+        assert_eq!(check_third(&with_table(10), "member", ""), []);
+        // This is a node of release 0.1.2, or one with a listener of cluster scope.
+        assert_eq!(check_third(&NodeSummary::default(), "member", ""), []);
+    }
+
+    #[test]
+    fn advice_for_a_node_without_its_service_depends_on_the_address() {
+        let findings = |change: fn(&mut VipSummary)| {
+            let mut node = with_table(10);
+            let vip = node.vip.as_mut().unwrap();
+            vip.is_managed = false;
+            change(vip);
+            check_third(&node, "member", "")
+        };
+
+        let backup = findings(|_| {});
+        assert_only(&backup, Verdict::Ok, "c cannot take the virtual IP");
+        assert_only(&backup, Verdict::Ok, "systemctl restart callring-vip");
+        let hand_written = findings(|vip| vip.is_held = true);
+        assert_only(&hand_written, Verdict::Ok, "c holds the virtual IP");
+        let abandoned = findings(|vip| (vip.is_held, vip.is_abandoned) = (true, true));
+        assert_only(&abandoned, Degraded, "nothing would release");
     }
 
     #[test]
