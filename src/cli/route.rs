@@ -23,6 +23,7 @@ pub(super) struct TestArgs {
     /// The Request-URI, or only the dialled number
     uri: String,
     /// From: a number, a URI, or '"Name" <URI>' [default: the user]
+    #[allow(rustdoc::invalid_html_tags, reason = "this is the text of --help")]
     #[arg(long, value_name = "URI")]
     from: Option<String>,
     /// To, written like --from [default: the Request-URI]

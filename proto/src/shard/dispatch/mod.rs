@@ -562,6 +562,10 @@ impl Shard {
                     self.cx.stats.rejected.count("cut_off");
                     continue;
                 }
+                Some(Output::Sip { mut flow, bytes }) => {
+                    flow.listener = self.cx.transport.current_listener(&flow);
+                    return Some(Output::Sip { flow, bytes });
+                }
                 Some(Output::Task(run)) if run.task.name == shared_record::FUNCTION => {
                     self.start_shared_op(&run, now);
                     continue;

@@ -156,11 +156,20 @@ impl Branch {
         let is_hung_up = outcome.is_some_and(|outcome| outcome.reason == Reason::Hangup)
             && (is_ended_by_caller_or_operator || !self.is_bye_rejected(other));
 
+        // Whatever has caused our BYE, a caller that has accepted it is gone for both branches.
+        let first = self.call.sip.first();
+        let has_caller_left = !is_unanswered
+            && !first.is_outgoing()
+            && self.has_endpoint_ended(first.dialog())
+            && !self.is_bye_rejected(other);
+
         match self.end {
             Ending::ByEndpoint => Progress::HungUp,
             // An application may keep a lingering call after its legs have ended (rule 28). It ends
             // when the application lets it, some time after the hang-up.
-            Ending::ByTime if is_hung_up && self.has_sent_cdr => Progress::HungUp,
+            Ending::ByTime if (is_hung_up || has_caller_left) && self.has_sent_cdr => {
+                Progress::HungUp
+            }
             Ending::ByTime if is_unanswered => Progress::Rejected,
             Ending::ByTime => Progress::TimedOut,
             Ending::No if self.is_hanging_up() => Progress::HungUp,

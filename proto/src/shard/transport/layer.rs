@@ -99,6 +99,26 @@ impl TransportLayer {
         self.listeners.get(index)
     }
 
+    /// Returns the number of the listener that a flow of this node uses. The number in the flow is
+    /// outdated if the node has restarted with other listeners since.
+    pub(crate) fn current_listener(&self, flow: &Flow) -> u16 {
+        let has_transport = |listener: &Listener| listener.transport == flow.transport();
+        let is_same =
+            |listener: &Listener| has_transport(listener) && listener.advertise == flow.advertise;
+        let stored = self.listener(flow.listener);
+        if stored.is_some_and(is_same) {
+            return flow.listener;
+        }
+
+        let find = |fits: &dyn Fn(&Listener) -> bool| {
+            u16::try_from(self.listeners.iter().position(fits)?).ok()
+        };
+        find(&is_same)
+            .or_else(|| stored.is_some_and(has_transport).then_some(flow.listener))
+            .or_else(|| find(&has_transport))
+            .unwrap_or(flow.listener)
+    }
+
     /// Returns the index of the flow's listener, or of the local equivalent of another member's
     /// listener.
     pub(crate) fn equivalent_listener_index(&self, flow: &Flow) -> Option<usize> {
@@ -149,13 +169,12 @@ impl TransportLayer {
     /// Returns a flow to the remote end of `like` from a local listener with the same transport, if
     /// there is one.
     pub(super) fn local_equivalent(&self, like: &Flow) -> Option<Flow> {
-        let own_index = (like.ingress == self.node).then_some(like.listener);
+        let own_index = (like.ingress == self.node).then(|| self.current_listener(like));
         let fits = |listener: &Listener| matches_family(&listener.advertise, like.remote);
-        if own_index
-            .and_then(|index| self.listener(index))
-            .is_some_and(fits)
+        if let Some(index) = own_index
+            && self.listener(index).is_some_and(fits)
         {
-            return self.flow_from(like.listener, like.remote);
+            return self.flow_from(index, like.remote);
         }
 
         let mut candidates = (0_u16..)

@@ -3,7 +3,7 @@
 use callring_proto::app::PeerRules;
 use callring_proto::base::flow::Flow;
 use callring_proto::cluster::policy::Replication;
-use callring_proto::io::Input;
+use callring_proto::io::{Input, Output};
 use callring_proto::shard::Scope;
 use callring_testkit::{CALLER, MS, SECOND, World, assert_has, request};
 
@@ -61,6 +61,32 @@ fn message_uses_the_identity() {
     world.send(0, "MESSAGE", "m", 1, "m", "");
     world.advance(20 * MS);
     assert_public(&world, "MESSAGE", &["Via"]);
+}
+
+// The second listener was the one on the public address before the node restarted.
+#[test]
+fn stored_flow_finds_its_listener_at_another_position() {
+    let public = format!("{PUBLIC}:5070");
+    let mut world = World::cluster(1, Scope::Node, &Replication::default(), |_, meta| {
+        meta.sip.push("tls://192.0.2.1:5061".into());
+        meta.sip.push(format!("udp://{public}").into());
+    });
+    let flow = Flow {
+        listener: 1,
+        advertise: public.as_str().into(),
+        ..world.flow(0, CALLER)
+    };
+    let bytes = request("OPTIONS", "c", 1, "o", "").bytes();
+
+    let now = world.now;
+    let shard = &mut world.shards_mut(0)[0];
+    shard.handle(now, Input::Sip { flow, bytes });
+    let mut outputs = std::iter::from_fn(|| shard.poll_output(now));
+    let listener = outputs.find_map(|output| match output {
+        Output::Sip { flow, .. } => Some(flow.listener),
+        _ => None,
+    });
+    assert_eq!(listener, Some(2));
 }
 
 // A phone behind NAT calls the second listener, which is a virtual IP or on a second network.

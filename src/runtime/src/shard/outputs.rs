@@ -245,7 +245,7 @@ impl<M: ShardMachine> ShardLoop<M> {
             .iter()
             .position(|socket| socket.belongs_to(listener));
         debug_assert!(
-            preferred.is_some(),
+            preferred.is_some() || self.sockets.is_empty(),
             "a datagram leaves by a listener over UDP"
         );
 

@@ -106,7 +106,11 @@ impl Leg {
             self.subscriptions.repeat_notify(None);
         }
 
-        let unanswered = self.clients.take_unanswered();
+        let mut unanswered = self.clients.take_unanswered();
+        // Only a subscription outlives the BYE. Any other request would follow it, and get a 481.
+        if self.ended().is_some() {
+            unanswered.retain(|client| matches!(client.method, Method::Notify | Method::Subscribe));
+        }
         // An unanswered offer of ours that is not in an INVITE belongs to one of those requests.
         if let Some(PendingOffer::Ours(_)) = self.negotiation.open()
             && !self.clients.has_open(&Method::Invite)
