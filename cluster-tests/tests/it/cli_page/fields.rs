@@ -1,8 +1,9 @@
 //! Compares the page's tables of JSON fields with the JSON that the commands print.
 //!
 //! The first heading of such a table is the command. The first cell of each row names one or more
-//! fields: `a.b` is a nested field, and `*.b` stands for that field in any object. If a row says
-//! that a field is "As in" another command, its nested fields are not checked here.
+//! fields: `a.b` is a nested field, `*.b` stands for that field in any object, and `a.NAME` for the
+//! entries of a map. If a row says that a field is "As in" another command, its nested fields are
+//! not checked here.
 
 use std::collections::BTreeSet;
 
@@ -54,9 +55,10 @@ fn check(table: &str, stage: &DocsCluster) -> Option<String> {
 }
 
 fn matches(name: &str, field: &str) -> bool {
-    match name.strip_prefix('*') {
-        Some(suffix) => field.ends_with(suffix),
-        None => field == name,
+    match (name.strip_prefix('*'), name.strip_suffix("NAME")) {
+        (Some(suffix), _) => field.ends_with(suffix),
+        (None, Some(map)) => field.starts_with(map),
+        (None, None) => field == name,
     }
 }
 
