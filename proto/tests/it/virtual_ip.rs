@@ -3,10 +3,12 @@
 //!
 //! The test plays the network, a caller and a trunk. Every verdict rests on what those receive.
 
+mod callers;
 mod duties;
 mod failures;
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use callring_apps::b2bua::B2bua;
@@ -105,6 +107,8 @@ impl Site {
                 tls_names: Vec::from_iter(transport.is_secure().then(|| "trunk.example".into())),
             };
             flow = accepted_flow(flow, 1, transport, identity);
+            let connection = flow.connection.as_mut().expect("a connection");
+            Arc::make_mut(connection).local = SocketAddr::new(to, 5060);
             self.world
                 .input(node, Input::ConnectionOpened(flow.clone()));
         }

@@ -45,7 +45,7 @@ struct FlowLost {
     /// The session has already been extended once; see [`FlowRecovery::take_grace`].
     grace_used: bool,
     /// The connection was not reported as closed. It only counts as lost because the cluster member
-    /// that holds it was declared down, and that member may yet return.
+    /// that holds it seems to have failed, and that member may yet return.
     is_presumed: bool,
 }
 

@@ -54,7 +54,7 @@ impl FlowSwitcher<'_> {
     }
 
     /// Moves the transactions back to the dialog's connection, which counted as lost only because
-    /// the cluster member that holds it was declared down.
+    /// the cluster member that holds it seemed to have failed.
     pub(super) fn return_to_connection(&mut self, now: Instant) -> Vec<ClientRequestId> {
         let flow = self.dialog.flow.clone();
         self.servers.return_to_inbound(&flow);
@@ -95,6 +95,10 @@ impl FlowSwitcher<'_> {
         if self.recovery.set_response_flow(flow) {
             self.servers.replace_flow(&self.dialog.flow, flow);
             self.servers.retransmit_invite_responses(self.out);
+            // The transaction does not keep a 2xx, whose next retransmission may be T2 away.
+            if let Some(success) = self.unacked.as_deref().and_then(AckWait::response) {
+                self.out.send(flow.clone(), success.clone());
+            }
         }
     }
 

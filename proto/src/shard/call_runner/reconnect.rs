@@ -209,17 +209,11 @@ impl FlowRepair<'_> {
                 }
             };
 
-            // Pending responses go over a connection that we open (RFC 3261 18.2.2), except to the
-            // UA of an authenticated user. That UA reconnects by itself, and may drop a ringing
-            // call when it does.
-            let is_authenticated_user = self.user.is_some_and(|(user_leg, _)| *user_leg == id);
-            if !is_authenticated_user
-                && let Some(sent_by) = leg.peer_sent_by()
-                && let Some(flow) = self
-                    .cx
-                    .flows(key)
-                    .response_connection(leg.dialog(), sent_by)
-            {
+            let response_flow = self.response_connection(id);
+            let Some(leg) = self.sip.leg_mut(id) else {
+                return;
+            };
+            if let Some(flow) = response_flow {
                 leg.respond_over(&flow);
             }
 
@@ -227,6 +221,19 @@ impl FlowRepair<'_> {
             // A UA often does not listen at its Contact. Its next REGISTER is more reliable.
             self.watch_registration(id, now);
         }
+    }
+
+    /// Returns the connection that we may open for a leg's pending responses (RFC 3261 18.2.2). The
+    /// UA of an authenticated user gets none. It reconnects by itself, and may drop a ringing call
+    /// when it does.
+    fn response_connection(&self, id: LegId) -> Option<Flow> {
+        if self.user.is_some_and(|(user_leg, _)| *user_leg == id) {
+            return None;
+        }
+
+        let leg = self.sip.leg(id)?;
+        let flows = self.cx.flows(self.key);
+        flows.response_connection(leg.dialog(), leg.peer_sent_by()?)
     }
 
     /// Resolves the next hops that callees have just given as host names.
@@ -322,6 +329,7 @@ impl FlowRepair<'_> {
     /// has only stopped responding, watches the UAs' registrations, because the UAs may reconnect
     /// elsewhere before that member is declared down.
     pub(crate) fn detect_lost_flows(&mut self, now: Instant) {
+        self.presume_caller_lost(now);
         for leg in self.sip.legs_mut() {
             leg.presume_flows_lost(|flow| self.cx.node.is_connection_lost(flow), now);
             let flow = &leg.dialog().flow;
@@ -351,6 +359,26 @@ impl FlowRepair<'_> {
             } else if let Some(leg) = self.sip.leg_mut(id) {
                 leg.clients_mut().clear_undelivered();
             }
+        }
+    }
+
+    /// Gives up the connection of a caller that waits for its answer, if the virtual IP has left
+    /// that connection's silent member and we can connect to the caller (FLOWS.md F5.3). Such a
+    /// caller sends nothing, so its answer would otherwise wait until the member is declared down.
+    fn presume_caller_lost(&mut self, now: Instant) {
+        let id = self.sip.first_id();
+        let leg = self.sip.first();
+        let flows = self.cx.flows(self.key);
+        let is_lost = (leg.is_waiting_caller() || leg.is_unacked())
+            && !leg.is_disconnected()
+            && flows
+                .virtual_ip()
+                .has_left_silent_member(&leg.dialog().flow)
+            && self.response_connection(id).is_some();
+
+        if is_lost && let Some(leg) = self.sip.leg_mut(id) {
+            let lost = leg.dialog().flow.id();
+            leg.presume_flows_lost(|flow| flow.id() == lost, now);
         }
     }
 

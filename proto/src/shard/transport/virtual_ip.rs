@@ -106,6 +106,19 @@ impl<'a> VirtualIpSelector<'_, 'a> {
         self.shared_listeners().any(is_source)
     }
 
+    /// Returns whether `flow` is an inbound connection to a virtual IP that has moved to another
+    /// member, while its own member does not respond.
+    pub(crate) fn has_left_silent_member(&self, flow: &Flow) -> bool {
+        let Some(connection) = flow.connection.as_ref().filter(|_| !flow.is_ours()) else {
+            return false;
+        };
+
+        let local = connection.local.ip().to_canonical();
+        let holder = self.transport().holders.of(local);
+        matches!(holder, Holder::One(node) if node != flow.ingress)
+            && !self.0.is_reachable(flow.ingress)
+    }
+
     // ---- new flows ----
 
     /// Returns the flow for a new request to the remote end of `default`: from a virtual IP if that

@@ -5,8 +5,8 @@
 //! peer sends a message on a new connection, it registers again, or we open an outbound connection
 //! to it.
 //!
-//! A loss is only *presumed* if the member that holds the connection was declared down. The
-//! connection is used again if that member returns.
+//! A loss is only *presumed* if the member that holds the connection was declared down, or is
+//! silent and has lost the virtual IP. The connection is used again if that member returns.
 
 use callring_base::flow::{Flow, FlowId, Transport};
 use callring_base::time::Instant;
@@ -275,7 +275,9 @@ impl Leg {
     }
 
     /// Whether the peer is a caller whose INVITE has no final response yet.
-    fn is_waiting_caller(&self) -> bool {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_waiting_caller(&self) -> bool {
         self.dialog.stage == DialogState::Early && !self.is_outgoing() && !self.is_subscription()
     }
 
