@@ -300,7 +300,7 @@ impl OrphanDialogs {
     }
 
     /// Repeats a leg's BYE if `response` rejects it as out of order, as happens when another owner
-    /// has used a higher CSeq in the dialog.
+    /// has used a higher CSeq in the dialog. Returns whether it has repeated the BYE.
     pub(crate) fn repeat_rejected_bye(
         &mut self,
         cx: &mut ShardContext,
@@ -308,10 +308,12 @@ impl OrphanDialogs {
         dialog: &Dialog,
         response: &Message,
         now: Instant,
-    ) {
-        if is_out_of_order(response) {
+    ) -> bool {
+        let is_rejected = is_out_of_order(response);
+        if is_rejected {
             self.end_dialog_with_higher_cseq(cx, key, dialog.clone(), now);
         }
+        is_rejected
     }
 
     fn send_bye_in(

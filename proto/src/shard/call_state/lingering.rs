@@ -58,14 +58,23 @@ impl Lingering {
                 leg.ended(),
                 Some(EndCause::PeerBye | EndCause::OwnBye | EndCause::Cancelled)
             );
-            let hash = dialog_hash(leg.dialog());
-            if signalled && !self.ended_dialogs.contains(&hash) {
-                if self.ended_dialogs.len() >= LEGS_PER_CALL_MAX {
-                    self.ended_dialogs.remove(0);
-                }
-                self.ended_dialogs.push(hash);
-                self.is_dirty = true;
+            if signalled {
+                self.note_ended_dialog(leg.dialog());
             }
         }
+    }
+
+    /// Records a dialog whose UA knows that it ended, or gets a BYE that it cannot reject.
+    pub(crate) fn note_ended_dialog(&mut self, dialog: &Dialog) {
+        let hash = dialog_hash(dialog);
+        if self.ended_dialogs.contains(&hash) {
+            return;
+        }
+
+        if self.ended_dialogs.len() >= LEGS_PER_CALL_MAX {
+            self.ended_dialogs.remove(0);
+        }
+        self.ended_dialogs.push(hash);
+        self.is_dirty = true;
     }
 }

@@ -15,6 +15,7 @@ use callring_base::map::{KeyedState, Map, RING_SEGMENTS, hash_untrusted};
 use callring_base::quota::Net;
 use callring_base::time::Instant;
 use callring_cluster::wire::InviteOutcome;
+use callring_sip::dialog::Dialog;
 use callring_sip::dialog::{DialogRole, DialogState};
 use callring_sip::effect::LegId;
 use callring_sip::locator::Sealer;
@@ -177,6 +178,13 @@ impl CallTable {
     /// and [`CallTable::schedule`].
     pub(super) fn get_mut(&mut self, key: CallId) -> Option<&mut ActiveCall> {
         self.active.get_mut(&key).map(Box::as_mut)
+    }
+
+    /// Records that a dialog has ended, if its call is a lingering one.
+    pub(crate) fn note_ended_dialog(&mut self, key: CallId, dialog: &Dialog) {
+        if let Some(lingering) = self.get_mut(key).and_then(|call| call.lingering.as_mut()) {
+            lingering.note_ended_dialog(dialog);
+        }
     }
 
     /// Returns the active calls in one segment of the ring.

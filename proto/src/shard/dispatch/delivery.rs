@@ -209,11 +209,14 @@ impl Shard {
         let has_had_other_owner = call.cseq_floor > 0;
         let may_have_rival = has_had_other_owner || cluster.owned(key).awaits_report(now);
         let must_overtake_rival = may_have_rival && !cluster.connectivity().may_be_split();
+        let mut overtaken = None;
         if let Some(dialog) = leg.map(Leg::dialog)
             && (must_overtake_rival || dialog.local_seq > response.cseq_number())
+            && self
+                .orphans
+                .repeat_rejected_bye(&mut self.cx, key, dialog, response, now)
         {
-            self.orphans
-                .repeat_rejected_bye(&mut self.cx, key, dialog, response, now);
+            overtaken = Some(dialog.clone());
         }
 
         let has_bye = has_bye_in_dialog(&call.sip, response);
@@ -221,6 +224,11 @@ impl Shard {
         // its application lets the call outlive its legs (`lingering`).
         let has_caller_left =
             call.lingering.is_none() && call.sip.first().ended() == Some(EndCause::PeerBye);
+
+        // The repeated BYE ends the dialog for the rival too, which a reconciliation must know.
+        if let Some(dialog) = overtaken {
+            self.calls.note_ended_dialog(key, &dialog);
+        }
 
         match self.calls().on_response(key, response, flow, now) {
             // The call has ignored the response, because no leg has sent its request. That may be a

@@ -158,10 +158,8 @@ impl Branch {
 
         // Whatever has caused our BYE, a caller that has accepted it is gone for both branches.
         let first = self.call.sip.first();
-        let has_caller_left = !is_unanswered
-            && !first.is_outgoing()
-            && self.has_endpoint_ended(first.dialog())
-            && !self.is_bye_rejected(other);
+        let has_caller_left =
+            !is_unanswered && !first.is_outgoing() && self.has_endpoint_ended(first.dialog());
 
         match self.end {
             Ending::ByEndpoint => Progress::HungUp,
