@@ -107,9 +107,11 @@ impl Leg {
         }
 
         let mut unanswered = self.clients.take_unanswered();
-        // Only a subscription outlives the BYE. Any other request would follow it, and get a 481.
+        // Only a subscription and a probe of the server outlive the BYE. Any other request would
+        // follow it, and get a 481.
         if self.ended().is_some() {
-            unanswered.retain(|client| matches!(client.method, Method::Notify | Method::Subscribe));
+            let outliving = [Method::Notify, Method::Subscribe, Method::Options];
+            unanswered.retain(|client| outliving.contains(&client.method));
         }
         // An unanswered offer of ours that is not in an INVITE belongs to one of those requests.
         if let Some(PendingOffer::Ours(_)) = self.negotiation.open()
