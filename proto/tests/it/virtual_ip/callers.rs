@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use callring_proto::base::flow::Flow;
 use callring_proto::base::flow::Transport;
 use callring_proto::io::{FlowEnd, Input};
 use callring_testkit::{ANSWER, CALLER, MS, OFFER, SECOND, Sent, VIRTUAL_IP, request, response};
@@ -41,7 +42,7 @@ fn is_answered_within(site: &mut Site, span: Duration) -> bool {
     site.world.advance(span);
     let is_answer = |sent: &Sent| {
         sent.label() == "200 INVITE"
-            && sent.conn.as_ref().is_some_and(|flow| flow.is_ours())
+            && sent.conn.as_ref().is_some_and(Flow::is_ours)
             && source(sent) == VIRTUAL_IP
             && site.can_leave(sent)
     };
