@@ -90,7 +90,7 @@ fn call_without_credit_is_rejected_and_not_charged() {
     cluster.expect_task("/credit").complete(r#"{"seconds": 0}"#);
     caller.expect_response(402);
 
-    let stranger = Invite::new(NUMBER).source(([198, 51, 100, 7], 5060).into());
-    cluster.call(stranger).expect_response(403);
+    let unknown_caller = Invite::new(NUMBER).source(([198, 51, 100, 7], 5060).into());
+    cluster.call(unknown_caller).expect_response(403);
     assert!(cluster.tasks("/charges").is_empty());
 }

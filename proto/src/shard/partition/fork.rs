@@ -157,9 +157,7 @@ impl Branch {
             && (is_ended_by_caller_or_operator || !self.is_bye_rejected(other));
 
         // Whatever has caused our BYE, a caller that has accepted it is gone for both branches.
-        let first = self.call.sip.first();
-        let has_caller_left =
-            !is_unanswered && !first.is_outgoing() && self.has_endpoint_ended(first.dialog());
+        let has_caller_left = !is_unanswered && self.has_caller_left(self);
 
         match self.end {
             Ending::ByEndpoint => Progress::HungUp,
@@ -286,6 +284,12 @@ impl Branch {
         })
     }
 
+    /// Returns whether this branch of a lingering call knows that the caller of `branch` has left.
+    fn has_caller_left(&self, branch: &Self) -> bool {
+        let first = branch.call.sip.first();
+        !first.is_outgoing() && self.has_endpoint_ended(first.dialog())
+    }
+
     /// Returns whether an endpoint has ended this dialog of a lingering call.
     pub(super) fn has_endpoint_ended(&self, dialog: &Dialog) -> bool {
         let lingering = self.call.lingering.as_ref();
@@ -341,9 +345,7 @@ impl Branch {
         }
 
         // A lingering call may continue without its callee, but not without its caller.
-        let first = kept.call.sip.first();
-        let has_caller_left = !first.is_outgoing() && self.has_endpoint_ended(first.dialog());
-        if has_caller_left {
+        if self.has_caller_left(kept) {
             return true;
         }
 

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use callring_proto::base::flow::Flow;
-use callring_proto::base::flow::Transport;
+use callring_proto::base::flow::{Flow, Transport};
 use callring_proto::io::{FlowEnd, Input};
 use callring_testkit::{ANSWER, CALLER, MS, OFFER, SECOND, Sent, VIRTUAL_IP, request, response};
 
