@@ -120,6 +120,15 @@ pub trait Choose: Send + Sync + 'static {
         let _ = (request, source);
         false
     }
+
+    /// Returns whether an INVITE may be an emergency call, which is not shed for its wait during an
+    /// overload. It is called before authentication, also for the calls that are then shed, so it
+    /// must be cheap.
+    #[doc(hidden)]
+    fn may_be_emergency(&self, invite: &Message, source: Source<'_>) -> bool {
+        let _ = (invite, source);
+        false
+    }
 }
 
 /// The route of an out-of-dialog request that does not start a call.
@@ -608,6 +617,14 @@ impl Apps {
         self.router
             .as_ref()
             .is_some_and(|router| router.is_unverified(request, source))
+    }
+
+    /// As [`Choose::may_be_emergency`].
+    #[doc(hidden)]
+    pub fn may_be_emergency(&self, invite: &Message, source: Source<'_>) -> bool {
+        self.router
+            .as_ref()
+            .is_some_and(|router| router.may_be_emergency(invite, source))
     }
 
     /// Returns the peers of all applications. If several have the same name, the first wins.

@@ -60,6 +60,7 @@ mod subscriptions;
 mod trace;
 mod transport;
 
+pub use admission::Pace;
 pub use calls::task_right::TaskRight;
 pub use config::{Listener, Reach, Scope, ShardConfig, SharedAddress};
 pub use dispatch::Shard;

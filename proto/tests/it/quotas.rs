@@ -1,6 +1,7 @@
 //! Quotas, load shedding and bans: an abusive source cannot starve a legitimate caller
 //! (docs/security.md).
 
+mod backlog;
 mod reflection;
 mod shards;
 mod source_pinning;
@@ -90,26 +91,6 @@ fn stale_tag_lookups_are_batched() {
         many < 2_000 && many < few * 3 / 2,
         "{few} and {many} frames"
     );
-}
-
-#[test]
-fn backlog_costs_only_the_new_calls_of_the_busiest_source() {
-    let (mut world, busiest) = (world(1, |_| {}), (ATTACKER, 0));
-    assert!(try_call(&mut world, busiest, "before"));
-    world.shards_mut(0)[0].set_behind(true);
-    for name in (0..50).map(|at| format!("b{at}")) {
-        send(&mut world, busiest, request("INVITE", &name, 1, &name, ""));
-    }
-    world.advance(5 * MS);
-    let [answered, rejected] = [200, 503].map(|status| count_responses(&world, ATTACKER, status));
-    assert!(
-        rejected >= 48 && answered + rejected == 51,
-        "{answered} {rejected}"
-    );
-    hang_up(&mut world, busiest, "before");
-    assert!(try_call(&mut world, (CALLER, 0), "light"));
-    world.shards_mut(0)[0].set_behind(false);
-    assert!(try_call(&mut world, busiest, "after"));
 }
 
 /// The shard counts as overloaded whenever it sends more than 8 messages in 10 ms.

@@ -50,6 +50,8 @@ use crate::media::commands::MediaProfile;
 pub struct DialPlan {
     config: Arc<RoutingConfig>,
     index: Arc<RouteIndex>,
+    /// The index of only the emergency routes, if there are any.
+    emergency_index: Option<Arc<RouteIndex>>,
     summary: Arc<TableSummary>,
 }
 
@@ -57,8 +59,13 @@ impl DialPlan {
     /// Indexes a table.
     #[must_use]
     pub fn new(config: RoutingConfig) -> Self {
+        let routes = &config.routes;
+        let is_emergency = |route: &Route| route.is_emergency;
+        let has_emergency_route = routes.iter().any(is_emergency);
         Self {
-            index: Arc::new(RouteIndex::new(&config.routes)),
+            index: Arc::new(RouteIndex::new(routes, |_| true)),
+            emergency_index: has_emergency_route
+                .then(|| Arc::new(RouteIndex::new(routes, is_emergency))),
             summary: Arc::new(TableSummary::new(&config)),
             config: Arc::new(config),
         }
@@ -144,6 +151,10 @@ impl Choose for DialPlan {
 
     fn is_unverified(&self, request: &Message, source: Source<'_>) -> bool {
         self.is_caller_unverified(request, source)
+    }
+
+    fn may_be_emergency(&self, invite: &Message, source: Source<'_>) -> bool {
+        self.matches_emergency_route(invite, source)
     }
 
     fn peer<'a>(&'a self, source: Source<'a>) -> Option<&'a str> {

@@ -1,10 +1,13 @@
 //! Per-source admission control and load shedding (docs/security.md).
 //!
-//! Every message is charged to its source address in work units ([`heavy_hitters`]). Under
-//! overload, [`shedding`] sets a threshold on the work per source and tick. A source above it first
-//! loses its new calls, which get 503. Next its other out-of-dialog requests are dropped unparsed,
-//! and last its in-dialog messages. A source that keeps flooding despite rejections is banned in
-//! the whole cluster.
+//! The first defence against overload is the [`Pace`] of new requests. The rest of this module
+//! applies when the shard cannot even read its input.
+//!
+//! Every message is charged to its source address in work units ([`heavy_hitters`]), and
+//! [`shedding`] sets a threshold on the work per source and tick. A source above it first loses its
+//! new calls, which get 503. Next its other out-of-dialog requests are dropped unparsed, and last
+//! its in-dialog messages. A source that keeps flooding despite rejections is banned in the whole
+//! cluster.
 //!
 //! The checks run in this order: [`AdmissionControl::admit_unparsed`] before any message is parsed,
 //! then [`AdmissionControl::check_load`] and [`AdmissionControl::check_capacity`] for a new call.
@@ -15,6 +18,7 @@ mod failed_logins;
 mod heavy_hitters;
 mod login_table;
 mod logins;
+mod pace;
 mod reasons;
 mod registered_endpoints;
 mod rejections;
@@ -35,6 +39,7 @@ use callring_sip::message::Message;
 use self::bans::BanList;
 use self::heavy_hitters::{Load, SourceClass, SourceEntry, SourceTable, TICKS_PER_SECOND};
 use self::login_table::LoginTable;
+pub use self::pace::Pace;
 use self::rejections::ReportBudget;
 use self::shedding::LoadShedder;
 use super::common::{LocalNode, Outbox, ShardStats};
@@ -95,8 +100,7 @@ pub(crate) struct Admission {
     reports: ReportBudget,
     /// The memory that the node has left for new calls: see [`crate::io::Input::FreeMemory`].
     pub(crate) free_bytes: u64,
-    /// Whether inputs are queued for too long: see [`crate::shard::Shard::set_behind`].
-    pub(crate) is_behind: bool,
+    pub(crate) pace: Pace,
 }
 
 impl Admission {
@@ -109,7 +113,7 @@ impl Admission {
             now: Instant::START,
             reports: ReportBudget::default(),
             free_bytes: u64::MAX,
-            is_behind: false,
+            pace: Pace::default(),
         }
     }
 
@@ -393,27 +397,20 @@ impl AdmissionControl<'_> {
 
         let net = Net::source(flow.remote.ip());
         let tick = self.admission_state.tick(now);
-        let Admission {
-            table,
-            shedder,
-            is_behind,
-            ..
-        } = &mut *self.admission_state;
+        let Admission { table, shedder, .. } = &mut *self.admission_state;
         let entry = table.find_or_insert(net, tick, || classify(self.apps, self.peers, flow));
         entry.load.add(WORK_CALL);
         let load = entry.load.per_tick() / entry.class.weight();
         shedder.observe(load);
 
         let credit = &mut entry.credit[TrafficClass::Calls as usize];
-        // While inputs are queued for too long, the heaviest sources get no new calls at all.
-        let is_heavy_while_behind = *is_behind && shedder.is_among_heaviest(load);
         let is_within_share = shedder.admit(credit, load, shedder.threshold());
         let is_overloaded = if entry.class.is_peer() {
             shedder.rejects_peers()
         } else {
             shedder.rejects_non_peers()
         };
-        let reason = if !is_within_share || is_heavy_while_behind {
+        let reason = if !is_within_share {
             Some("over_share")
         } else if is_overloaded {
             Some("overloaded")
@@ -425,6 +422,24 @@ impl AdmissionControl<'_> {
             self.ban_flood(flow, now);
         }
         reason
+    }
+
+    /// Charges a request that has waited for too long to its source. Returns the counter label of
+    /// its rejection.
+    pub(crate) fn charge_shed_request(&mut self, flow: &Flow, now: Instant) -> &'static str {
+        let throttled = self.check_load(flow, now);
+
+        let Admission { table, shedder, .. } = &mut *self.admission_state;
+        let is_among_heaviest = table
+            .find(Net::source(flow.remote.ip()))
+            .is_some_and(|entry| {
+                shedder.is_among_heaviest(entry.load.per_tick() / entry.class.weight())
+            });
+        if is_among_heaviest {
+            "over_share"
+        } else {
+            throttled.unwrap_or("overloaded")
+        }
     }
 
     /// Checks the call and memory limits. Returns the counter label of an exceeded limit, or else

@@ -31,6 +31,7 @@ use callring_sip::locator::Sealer;
 use callring_sip::message::Message;
 
 use self::record_kinds::AllKinds;
+use super::admission::Pace;
 use super::auth::PinProbes;
 use super::calls::task_right::TaskRight;
 use super::calls::{CallTable, CallsHandler, NodeCounts, TargetRefreshes};
@@ -42,7 +43,7 @@ use super::context::ShardContext;
 use super::dialog_probes::DialogProbes;
 use super::duties::Duties;
 use super::incoming_call;
-use super::ingress::{IngressHandler, IngressRoute};
+use super::ingress::{Backlog, Dequeued, IngressHandler, IngressRoute, Stage};
 use super::inspect::Scans;
 use super::orphan_dialogs::OrphanDialogs;
 use super::partition::{ContactProbes, DiscardedRecords};
@@ -86,6 +87,7 @@ pub struct Shard {
     duties: Duties,
     peer_resolver: PeerResolver,
     startup: StartupHold,
+    backlog: Backlog,
     register_queue: RegisterQueue,
     proxy_state: ProxyState,
     subscriptions: Subscriptions,
@@ -165,6 +167,7 @@ impl Shard {
             contact_probes: ContactProbes::default(),
             discarded: DiscardedRecords::default(),
             startup,
+            backlog: Backlog::default(),
             register_queue: RegisterQueue::new(hasher),
             proxy_state: ProxyState::default(),
             subscriptions: Subscriptions::default(),
@@ -219,13 +222,6 @@ impl Shard {
     #[must_use]
     pub fn has_refreshes_for_drain(&self) -> bool {
         self.refreshes.has_refreshes_for_drain()
-    }
-
-    /// Returns whether REGISTERs are queued. A further REGISTER is then only queued, which costs
-    /// very little.
-    #[must_use]
-    pub fn has_backlog(&self) -> bool {
-        self.register_queue.next_deadline().is_some()
     }
 
     /// Returns whether this member is cut off from most others, and serves no SIP. Health checks
@@ -346,6 +342,7 @@ impl Shard {
             cx: &mut self.cx,
             orphans: &mut self.orphans,
             startup: &mut self.startup,
+            backlog: &mut self.backlog,
             register_queue: &mut self.register_queue,
             proxy_state: &mut self.proxy_state,
             calls: &self.calls,
@@ -388,10 +385,35 @@ impl Shard {
         self.cx.admission_state.is_shedding()
     }
 
-    /// Sets whether inputs are queued for too long. While they are, the new calls of the busiest
-    /// sources get 503. Unlike [`Input::Overloaded`], this drops nothing and has no lasting effect.
-    pub fn set_behind(&mut self, is_behind: bool) {
-        self.cx.admission_state.is_behind = is_behind;
+    /// Sets whether new requests are served on arrival, or queued.
+    pub fn set_pace(&mut self, pace: Pace) {
+        self.cx.admission_state.pace = pace;
+    }
+
+    /// Returns whether new requests wait for [`Shard::serve_queued_request`].
+    #[must_use]
+    pub fn has_queued_requests(&self) -> bool {
+        !self.backlog.is_empty() || self.register_queue.is_ready(&self.cx)
+    }
+
+    /// Serves the queued request whose turn it is. Returns false if there is none.
+    pub fn serve_queued_request(&mut self, now: Instant) -> bool {
+        self.cx.admission_state.now = now;
+        if let Some(dequeued) = self.ingress().serve_queued(now) {
+            self.dispatch_dequeued(dequeued, now);
+            return true;
+        }
+        self.register_queue.is_ready(&self.cx) && self.register_queue.serve_next(&mut self.cx, now)
+    }
+
+    /// Sheds one request that has been queued for too long. Returns false if there is none.
+    pub fn shed_overdue_request(&mut self, now: Instant) -> bool {
+        self.cx.admission_state.now = now;
+        let Some(dequeued) = self.ingress().shed_overdue(now) else {
+            return false;
+        };
+        self.dispatch_dequeued(dequeued, now);
+        true
     }
 
     /// Returns whether a run from [`Output::Task`] may have effects now. The runtime asks before it
@@ -787,6 +809,14 @@ impl Shard {
                     self.calls().start(key, call, None, now);
                 }
             }
+        }
+    }
+
+    fn dispatch_dequeued(&mut self, dequeued: Dequeued, now: Instant) {
+        self.dispatch(dequeued.route, now);
+        if let Some(cancel) = dequeued.cancel {
+            let route = self.ingress().on_out_of_dialog(cancel, Stage::Arrived, now);
+            self.dispatch(route, now);
         }
     }
 

@@ -9,8 +9,10 @@
 //!
 //! A request that belongs to no call, such as a ping, has a key with only a ring position.
 
+mod backlog;
 mod cut_off;
 mod out_of_dialog;
+mod overload;
 
 use bytes::Bytes;
 use callring_app::internal_dialog::{self, is_internal};
@@ -27,6 +29,8 @@ use callring_sip::parse::Malformed;
 use callring_sip::repair::repair;
 use callring_sip::{ResponseBuilder, stun};
 
+pub(crate) use self::backlog::Backlog;
+pub(crate) use self::overload::{Dequeued, Stage};
 use super::auth::ConnectionLogins;
 use super::calls::CallTable;
 use super::common::{is_position_key, label};
@@ -73,6 +77,7 @@ pub(crate) enum IngressRoute {
 pub(crate) struct IngressHandler<'a> {
     pub(crate) cx: &'a mut ShardContext,
     pub(crate) orphans: &'a mut OrphanDialogs,
+    pub(crate) backlog: &'a mut Backlog,
     pub(crate) register_queue: &'a mut RegisterQueue,
     pub(crate) startup: &'a mut StartupHold,
     pub(crate) proxy_state: &'a mut ProxyState,
@@ -177,7 +182,7 @@ impl IngressHandler<'_> {
             request,
             hops: 0,
         };
-        self.on_out_of_dialog(inbound, now)
+        self.on_out_of_dialog(inbound, Stage::Arrived, now)
     }
 
     /// Handles bytes that are not a valid SIP message: STUN, a keep-alive or a malformed message.

@@ -24,7 +24,7 @@ use callring_sip::method::Method;
 use callring_sip::screening::{ScreenResult, screen, unsupported};
 use callring_sip::transaction::key::TransactionKey;
 
-use super::{IngressHandler, IngressRoute};
+use super::{IngressHandler, IngressRoute, Stage};
 use crate::shard::forwarded_response;
 use crate::shard::incoming_call::{InitialInvite, select_app};
 use crate::shard::transport::InboundRequest;
@@ -49,9 +49,10 @@ struct PlacementDecision {
 
 impl IngressHandler<'_> {
     /// Routes a request without a To tag to its INVITE transaction, or else handles it as new.
-    pub(super) fn on_out_of_dialog(
+    pub(crate) fn on_out_of_dialog(
         &mut self,
-        inbound: InboundRequest,
+        mut inbound: InboundRequest,
+        mut stage: Stage,
         now: Instant,
     ) -> Option<IngressRoute> {
         if self.is_scanner(&inbound.request, &inbound.flow) {
@@ -63,6 +64,9 @@ impl IngressHandler<'_> {
 
         // A REGISTER is proxied or served by the registrar. Without either, it is screened below.
         if *inbound.request.method() == Method::Register {
+            inbound = self.admit(inbound, stage, now)?;
+            stage = Stage::Due;
+
             let is_proxied = self
                 .proxy()
                 .on_request(&inbound.request, &inbound.flow, now);
@@ -117,10 +121,11 @@ impl IngressHandler<'_> {
             _ => {}
         }
 
+        let inbound = self.admit(inbound, stage, now)?;
         self.on_new_transaction(position, invite, inbound, now)
     }
 
-    /// Routes a CANCEL or ACK whose INVITE another member received.
+    /// Routes a CANCEL or ACK whose INVITE is queued, or which another member received.
     fn route_to_invite(
         &mut self,
         position: u64,
@@ -129,6 +134,10 @@ impl IngressHandler<'_> {
         now: Instant,
     ) {
         let hash = self.cx.ids.transaction_hash(invite);
+        if *inbound.request.method() == Method::Cancel && self.backlog.contains(hash) {
+            return self.backlog.add_cancel(hash, inbound);
+        }
+
         let InboundRequest {
             flow, bytes, hops, ..
         } = inbound;
@@ -232,13 +241,8 @@ impl IngressHandler<'_> {
         let request = &inbound.request;
         let flow = &inbound.flow;
 
-        let overload = self.cx.admission().check_load(flow, now);
-        let cluster = &self.cx.cluster;
-        // A request that was already submitted to a member must not be rejected here as well.
-        let submitted = cluster.setup().submitted_to(hash, position);
-        if let Some(reason) = overload
-            && submitted.is_none()
-            && !cluster.setup().may_still_answer(hash)
+        if let Some(reason) = self.cx.admission().check_load(flow, now)
+            && !self.is_answered_elsewhere(hash, position)
         {
             self.cx.reject_unavailable(request, flow, reason);
             return None;
@@ -248,6 +252,7 @@ impl IngressHandler<'_> {
         let cluster = &mut self.cx.cluster;
         let may_submit = !placement.is_selected && inbound.hops < HOPS_MAX;
         let chosen = if may_submit {
+            let submitted = cluster.setup().submitted_to(hash, position);
             submitted.or(placement.member)
         } else {
             None
@@ -362,7 +367,8 @@ impl IngressHandler<'_> {
             return self.on_forwarded_response(&flow, response, now);
         }
 
-        self.on_out_of_dialog(InboundRequest::parse(flow, bytes, hops)?, now)
+        let inbound = InboundRequest::parse(flow, bytes, hops)?;
+        self.on_out_of_dialog(inbound, Stage::Arrived, now)
     }
 
     /// Starts a replacement for the call `key`, whose owner failed before it had a record.

@@ -18,6 +18,7 @@ mod subscription;
 mod transactions;
 mod turns;
 
+use callring_app::Apps;
 use callring_app::{Callee, ProxyRoute, Source};
 use callring_base::flow::{Flow, Transport};
 use callring_base::peer::is_sips;
@@ -119,6 +120,18 @@ fn alternatives(targets: &[String], target: &str) -> Alternatives {
     Alternatives { preferred, others }
 }
 
+/// Returns whether a route may proxy this out-of-dialog request, without looking one up.
+pub(super) fn may_proxy(apps: &Apps, request: &Message) -> bool {
+    match request.method() {
+        Method::Message => true,
+        Method::Invite => false,
+        // Pings and NAT keep-alives are addressed to callring itself.
+        Method::Options if request.uri().is_ok_and(|uri| uri.user.is_none()) => false,
+        Method::Notify if is_keep_alive(request) => false,
+        method => apps.proxying(method).is_some(),
+    }
+}
+
 impl Proxy<'_> {
     /// Derives our branch from the sender's. It is a keyed hash: the same on every member, and
     /// unforgeable.
@@ -178,15 +191,7 @@ impl Proxy<'_> {
 
     /// Handles an out-of-dialog request. Returns false if it is not to be proxied.
     pub(super) fn on_request(&mut self, request: &Message, flow: &Flow, now: Instant) -> bool {
-        let is_proxied = match request.method() {
-            Method::Message => true,
-            Method::Invite => false,
-            // Pings and NAT keep-alives are addressed to callring itself.
-            Method::Options if request.uri().is_ok_and(|uri| uri.user.is_none()) => false,
-            Method::Notify if is_keep_alive(request) => false,
-            method => self.cx.apps.proxying(method).is_some(),
-        };
-        if !is_proxied {
+        if !may_proxy(&self.cx.apps, request) {
             return false;
         }
 

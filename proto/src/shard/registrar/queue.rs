@@ -1,10 +1,10 @@
-//! Queues REGISTERs that arrive faster than they can be served (FLOWS.md F7.1).
+//! Queues REGISTERs that arrive faster than they can be served (SIP.md S3.10).
 //!
 //! If they were left in the socket buffer, they would crowd out call traffic. In a registration
 //! storm each UA is served late, but only once, and none is rejected.
 //!
-//! Under normal load, a REGISTER bypasses the queue. Once a burst arrives or replication is
-//! congested, they are queued and served in small batches between other inputs. A UA's retry with
+//! Under normal load, a REGISTER bypasses the queue. Once a burst arrives, the shard has no time
+//! or replication is congested, they are queued and served between other inputs. A UA's retry with
 //! credentials has the same Call-ID and the next CSeq, and is served ahead of first attempts.
 
 use std::collections::VecDeque;
@@ -17,6 +17,7 @@ use callring_base::time::{Duration, Instant};
 use callring_sip::message::Message;
 
 use super::ingress::register;
+use crate::shard::admission::Pace;
 use crate::shard::context::ShardContext;
 use crate::shard::transport::InboundRequest;
 
@@ -164,8 +165,9 @@ impl RegisterQueue {
         now: Instant,
     ) -> bool {
         self.count_arrival(now);
-        let passes = self.may_bypass() && !cx.cluster.is_congested();
-        if passes || cx.apps.registration_limits().is_none() {
+        let has_no_registrar = cx.apps.registration_limits().is_none();
+        let may_bypass = self.may_bypass() && !cx.cluster.is_congested();
+        if has_no_registrar || (may_bypass && cx.admission_state.pace.try_serve()) {
             return register(cx, inbound, now);
         }
 
@@ -180,6 +182,11 @@ impl RegisterQueue {
         true
     }
 
+    /// Returns whether a REGISTER is queued, and replication can take it.
+    pub(crate) fn is_ready(&self, cx: &ShardContext) -> bool {
+        self.next_batch_at.is_some() && !cx.cluster.is_congested()
+    }
+
     /// Serves a batch of queued REGISTERs, if one is due.
     pub(crate) fn serve(&mut self, cx: &mut ShardContext, now: Instant) {
         if self.next_batch_at.is_none_or(|at| now < at) {
@@ -188,29 +195,43 @@ impl RegisterQueue {
 
         let arrivals = std::mem::take(&mut self.arrivals);
         self.next_batch_at = Some(now + PAUSE);
-        for nth in 0..BATCH.saturating_sub(arrivals).max(BATCH_MIN) {
+        let batch = match cx.admission_state.pace {
+            Pace::Unlimited => BATCH.saturating_sub(arrivals).max(BATCH_MIN),
+            // The runtime serves more when it has time.
+            Pace::ServeOne | Pace::Queue => 1,
+        };
+        for nth in 0..batch {
             if nth > 0 && self.next_batch_at.is_some() && cx.cluster.is_congested() {
                 self.next_batch_at = Some(now + PAUSE_CONGESTED);
                 break;
             }
 
-            let is_first_attempt = self.retries.is_empty();
-            let Some(queued) = self.pop() else {
+            if !self.serve_next(cx, now) {
                 break;
-            };
-            if now.since(queued.since) >= T1_X64 {
-                // Its transaction has timed out.
-                cx.stats.rejected.count("overloaded");
-            } else if let Some(inbound) = InboundRequest::parse(queued.flow, queued.bytes, 0) {
-                if is_first_attempt {
-                    // If this REGISTER is challenged, its retry has the next CSeq number.
-                    let retry_hash = self.request_hash(&inbound.request, 1);
-                    self.expected_retries
-                        .insert(retry_hash % EXPECTED_RETRIES_MAX, retry_hash);
-                }
-
-                register(cx, &inbound, now);
             }
         }
+    }
+
+    /// Serves one queued REGISTER. Returns false if there is none.
+    pub(crate) fn serve_next(&mut self, cx: &mut ShardContext, now: Instant) -> bool {
+        let is_first_attempt = self.retries.is_empty();
+        let Some(queued) = self.pop() else {
+            return false;
+        };
+
+        if now.since(queued.since) >= T1_X64 {
+            // Its transaction has timed out.
+            cx.stats.rejected.count("overloaded");
+        } else if let Some(inbound) = InboundRequest::parse(queued.flow, queued.bytes, 0) {
+            if is_first_attempt {
+                // If this REGISTER is challenged, its retry has the next CSeq number.
+                let retry_hash = self.request_hash(&inbound.request, 1);
+                self.expected_retries
+                    .insert(retry_hash % EXPECTED_RETRIES_MAX, retry_hash);
+            }
+
+            register(cx, &inbound, now);
+        }
+        true
     }
 }

@@ -117,6 +117,10 @@ impl Choose for Chooser {
         })
     }
 
+    fn may_be_emergency(&self, invite: &Message, _: Source<'_>) -> bool {
+        invite.header_named("Priority") == Some("emergency")
+    }
+
     /// `X-Pass` gives the target of a MESSAGE.
     fn route_message(&self, request: &Message, _: Source<'_>) -> Result<OutOfDialogRoute, u16> {
         let target = request.header_named("X-Pass").ok_or(405_u16)?;

@@ -37,8 +37,10 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long reading continues after this node has closed only its sending side, as a `Close` with
 /// `keep_reading` requests.
 const LINGER: Duration = Duration::from_secs(5);
-/// The maximum number of one connection's messages queued for its shard. Reading then pauses.
-const QUEUED_MESSAGES_MAX: usize = 8;
+/// The maximum number of one connection's messages queued for its shard. Reading then pauses. It
+/// exceeds what a trunk sends during one turn of the shard's loop, so that the shard can prioritise
+/// the messages, which a socket buffer cannot.
+const QUEUED_MESSAGES_MAX: usize = 256;
 /// The size of one read.
 const READ_BYTES: usize = 4 << 10;
 /// The total bytes of incomplete messages across all connections. Unknown connections are closed at

@@ -28,6 +28,7 @@ use crate::util::locked;
 
 mod addresses;
 mod connections;
+mod overload;
 mod ready;
 #[cfg(feature = "server")]
 mod revoked;

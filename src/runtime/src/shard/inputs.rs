@@ -2,10 +2,10 @@
 //! frames from other nodes.
 //!
 //! In each turn, each `process_*` method passes one source's batch to the shard. On the way, SIP
-//! messages go through admission control, tracing and the capture. A full batch suggests that more
-//! input is waiting, and a shard that stays behind in this way is overloaded.
+//! messages go through admission control, tracing and the capture. Each method returns whether
+//! more input is waiting. New requests that the shard has queued come last.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,12 +17,11 @@ use callring_proto::io::{Input, has_stalled};
 
 use super::coalescing::count_messages;
 use super::outputs::trace;
-use super::overload::OverloadLevel;
+use super::pacing::{TimeSlice, Unread};
 use super::trace_tap::Direction;
 use super::{
-    DATAGRAMS_PER_REGISTER_BURST_TURN, DATAGRAMS_PER_TURN, DROPPED_PER_TURN, FabricInput,
-    LocalInput, MemberLink, REQUESTS_MAX, STREAMS_PER_TURN, ShardLoop, ShardMachine, SipSocket,
-    StreamInput,
+    DATAGRAMS_PER_TURN, DROPPED_PER_TURN, FabricInput, LOCALS_PER_TURN, LocalInput, MemberLink,
+    REQUESTS_MAX, ShardLoop, ShardMachine, SipSocket, StreamInput,
 };
 use crate::quic::IDLE_TIMEOUT;
 use crate::udp::Received;
@@ -40,6 +39,30 @@ fn is_current_link(links: &HashMap<MemberId, MemberLink>, member: MemberId, sess
 }
 
 impl<M: ShardMachine> ShardLoop<M> {
+    /// Sets the shard's pace for the next input. Returns false if `slice` has no time for one.
+    fn pace_next_input(&mut self, slice: TimeSlice) -> bool {
+        let now = self.clock.now();
+        self.machine.set_pace(self.pacer.pace(now));
+        !slice.is_over(now)
+    }
+
+    /// Passes inputs to `process` for one time slice, and returns the others.
+    fn process_batch<T>(&mut self, batch: Vec<T>, process: impl Fn(&mut Self, T)) -> Vec<T> {
+        if batch.is_empty() {
+            return batch;
+        }
+
+        let slice = TimeSlice::starting(self.clock.now());
+        let mut batch = VecDeque::from(batch);
+        while let Some(input) = batch.pop_front() {
+            process(self, input);
+            if !self.pace_next_input(slice) {
+                break;
+            }
+        }
+        batch.into()
+    }
+
     /// Processes the timers that are due. Their lateness reveals a stall of the process. Returns
     /// true if the stall was so long that the queued datagrams have been discarded.
     pub(super) fn process_timers(&mut self, now: Instant) -> bool {
@@ -101,66 +124,74 @@ impl<M: ShardMachine> ShardLoop<M> {
     }
 
     /// Processes the inputs from the node's other shards and tasks.
-    pub(super) fn process_local_inputs(&mut self, now: Instant) {
-        for local in self.local_inputs.drain(..) {
-            match local {
-                LocalInput::Input(input) => {
-                    // Only these local inputs are captured. One that another shard has forwarded
-                    // was captured there.
-                    if matches!(
-                        input,
-                        Input::TaskDone { .. } | Input::Resolved { .. } | Input::View(_)
-                    ) {
-                        self.recorder.record_input(&input);
-                    }
-                    self.machine.handle(now, input);
-                }
-                LocalInput::Control(request, reply) => {
-                    if self.pending_requests.len() >= REQUESTS_MAX {
-                        self.pending_requests.retain(|_, reply| !reply.is_closed());
-                    }
+    pub(super) fn process_local_inputs(&mut self, now: Instant) -> Unread {
+        let is_batch_full = self.local_inputs.len() == LOCALS_PER_TURN;
+        let batch = std::mem::take(&mut self.local_inputs);
+        self.local_inputs =
+            self.process_batch(batch, |this, local| this.process_local_input(local, now));
+        Unread::when(is_batch_full || !self.local_inputs.is_empty())
+    }
 
-                    self.last_request_id += 1;
-                    let id = self.last_request_id;
-                    self.pending_requests.insert(id, reply);
-                    let input = Input::Control { id, request };
+    fn process_local_input(&mut self, local: LocalInput, now: Instant) {
+        match local {
+            LocalInput::Input(input) => {
+                // Only these local inputs are captured. One that another shard has forwarded
+                // was captured there.
+                if matches!(
+                    input,
+                    Input::TaskDone { .. } | Input::Resolved { .. } | Input::View(_)
+                ) {
                     self.recorder.record_input(&input);
-                    self.machine.handle(now, input);
                 }
-                LocalInput::ReloadApps(apps, done) => {
-                    self.memory = MemoryMonitor::new(
-                        apps.configured_quotas().and_then(|quotas| quotas.memory_mb),
-                    );
-                    if let Some(shard) = self.machine.shard() {
-                        shard.set_apps(*apps, now);
-                    }
-                    let _ = done.send(()); // the requester may have gone
-                }
-                LocalInput::Rekey(sealer, done) => {
-                    if let Some(shard) = self.machine.shard() {
-                        shard.rekey(sealer);
-                    }
-                    let _ = done.send(()); // the requester may have gone
-                }
-                LocalInput::Trace(rules, tap) => {
-                    self.machine.report_call_ends();
-                    self.machine.handle(now, Input::Trace(rules));
-                    self.tap = Some(tap);
-                }
-                LocalInput::Record(sink) => self.recorder.begin(sink),
-                LocalInput::Store(input) => {
-                    if let Some(shard) = self.machine.shard() {
-                        input.apply(shard, &mut self.store, now);
-                    }
-                }
-                LocalInput::Stop => self.stopping = true,
+                self.pacer
+                    .count_messages(usize::from(matches!(input, Input::Sip { .. })));
+                self.machine.handle(now, input);
             }
+            LocalInput::Control(request, reply) => {
+                if self.pending_requests.len() >= REQUESTS_MAX {
+                    self.pending_requests.retain(|_, reply| !reply.is_closed());
+                }
+
+                self.last_request_id += 1;
+                let id = self.last_request_id;
+                self.pending_requests.insert(id, reply);
+                let input = Input::Control { id, request };
+                self.recorder.record_input(&input);
+                self.machine.handle(now, input);
+            }
+            LocalInput::ReloadApps(apps, done) => {
+                self.memory = MemoryMonitor::new(
+                    apps.configured_quotas().and_then(|quotas| quotas.memory_mb),
+                );
+                if let Some(shard) = self.machine.shard() {
+                    shard.set_apps(*apps, now);
+                }
+                let _ = done.send(()); // the requester may have gone
+            }
+            LocalInput::Rekey(sealer, done) => {
+                if let Some(shard) = self.machine.shard() {
+                    shard.rekey(sealer);
+                }
+                let _ = done.send(()); // the requester may have gone
+            }
+            LocalInput::Trace(rules, tap) => {
+                self.machine.report_call_ends();
+                self.machine.handle(now, Input::Trace(rules));
+                self.tap = Some(tap);
+            }
+            LocalInput::Record(sink) => self.recorder.begin(sink),
+            LocalInput::Store(input) => {
+                if let Some(shard) = self.machine.shard() {
+                    input.apply(shard, &mut self.store, now);
+                }
+            }
+            LocalInput::Stop => self.stopping = true,
         }
     }
 
-    /// Processes the fabric's inputs. Returns true if so many frames passed on SIP messages
-    /// (`is_submit`) that more are probably waiting.
-    pub(super) fn process_fabric_inputs(&mut self, now: Instant) -> bool {
+    /// Processes the fabric's inputs, without a limit in time: a member whose frames are left
+    /// unread would seem silent. Only the SIP messages that they pass on count as unread input.
+    pub(super) fn process_fabric_inputs(&mut self, now: Instant) -> Unread {
         let mut forwarded_sip_messages = 0;
         for fabric in self.fabric_inputs.drain(..) {
             let input = match fabric {
@@ -209,79 +240,86 @@ impl<M: ShardMachine> ShardLoop<M> {
             self.machine.handle(now, input);
         }
 
-        forwarded_sip_messages >= DATAGRAMS_PER_TURN / 2
+        self.pacer.count_messages(forwarded_sip_messages);
+        Unread::when(forwarded_sip_messages >= DATAGRAMS_PER_TURN / 2)
     }
 
-    /// Processes input from connections, ignoring those that this shard has closed. Returns true if
-    /// further input may be waiting.
-    pub(super) fn process_connection_inputs(&mut self, now: Instant) -> bool {
-        let is_batch_full = self.stream_inputs.len() == STREAMS_PER_TURN;
-        count_messages(self.stream_inputs.len());
-        for stream in self.stream_inputs.drain(..) {
-            let input = match stream {
-                StreamInput::Opened { flow, writer } => {
-                    if let Some(connection) = &flow.connection {
-                        self.writers.insert(connection.number, writer);
-                    }
-                    Input::ConnectionOpened(flow)
+    /// Processes input from connections, ignoring those that this shard has closed.
+    pub(super) fn process_connection_inputs(&mut self, now: Instant) -> Unread {
+        let batch = std::mem::take(&mut self.stream_inputs);
+        let batch_size = batch.len();
+        self.stream_inputs = self.process_batch(batch, |this, stream| {
+            this.process_connection_input(stream, now)
+        });
+
+        let processed = batch_size - self.stream_inputs.len();
+        count_messages(processed);
+        self.pacer.count_messages(processed);
+        Unread::when(processed > 0 && (processed < batch_size || !self.queues.streams.is_empty()))
+    }
+
+    fn process_connection_input(&mut self, stream: StreamInput, now: Instant) {
+        let input = match stream {
+            StreamInput::Opened { flow, writer } => {
+                if let Some(connection) = &flow.connection {
+                    self.writers.insert(connection.number, writer);
                 }
-                StreamInput::Message {
+                Input::ConnectionOpened(flow)
+            }
+            StreamInput::Message {
+                flow,
+                bytes,
+                permit,
+            } => {
+                let number = flow.connection.as_ref().map(|connection| connection.number);
+                if !number.is_some_and(|number| self.writers.contains_key(&number)) {
+                    return;
+                }
+                // This lets the connection read its next message.
+                drop(permit);
+                if !self.machine.admits(now, &flow, &bytes) {
+                    return;
+                }
+
+                trace(
+                    &mut self.machine,
+                    self.tap.as_ref(),
+                    &self.local_addresses,
+                    Direction::Received,
+                    &flow,
+                    &bytes,
+                );
+                Input::Sip { flow, bytes }
+            }
+            StreamInput::Ended { flow, reason } => {
+                if let Some(connection) = &flow.connection {
+                    self.writers.remove(&connection.number);
+                }
+                Input::ConnectionClosed {
                     flow,
-                    bytes,
-                    permit,
-                } => {
-                    let number = flow.connection.as_ref().map(|connection| connection.number);
-                    if !number.is_some_and(|number| self.writers.contains_key(&number)) {
-                        continue;
-                    }
-                    // This lets the connection read its next message.
-                    drop(permit);
-                    if !self.machine.admits(now, &flow, &bytes) {
-                        continue;
-                    }
-
-                    trace(
-                        &mut self.machine,
-                        self.tap.as_ref(),
-                        &self.local_addresses,
-                        Direction::Received,
-                        &flow,
-                        &bytes,
-                    );
-                    Input::Sip { flow, bytes }
+                    cause: reason,
                 }
-                StreamInput::Ended { flow, reason } => {
-                    if let Some(connection) = &flow.connection {
-                        self.writers.remove(&connection.number);
-                    }
-                    Input::ConnectionClosed {
-                        flow,
-                        cause: reason,
-                    }
-                }
-                StreamInput::VirtualIpAcquired(listener) => Input::VirtualIpAcquired(listener),
-            };
-
-            self.recorder.record_input(&input);
-            self.machine.handle(now, input);
-        }
-        is_batch_full
-    }
-
-    /// Reads and processes datagrams, and then updates the overload level. `has_other_unread_input`
-    /// is true if the links or the connections have input left.
-    pub(super) fn process_datagrams(&mut self, has_other_unread_input: bool, mut now: Instant) {
-        let mut behind = has_other_unread_input;
-        let max = if self.machine.has_queued_registers() {
-            DATAGRAMS_PER_REGISTER_BURST_TURN
-        } else {
-            DATAGRAMS_PER_TURN
+            }
+            StreamInput::VirtualIpAcquired(listener) => Input::VirtualIpAcquired(listener),
         };
 
+        self.recorder.record_input(&input);
+        self.machine.handle(now, input);
+    }
+
+    /// Reads and processes datagrams.
+    pub(super) fn process_datagrams(&mut self, mut now: Instant) -> Unread {
+        let mut unread = Unread::None;
         for socket_index in 0..self.sockets.len() {
+            let slice = TimeSlice::starting(self.clock.now());
             let mut taken = 0;
             let mut dropped = 0;
-            while taken < max && dropped < DROPPED_PER_TURN {
+            loop {
+                let has_time = self.pace_next_input(slice);
+                if !has_time || taken == DATAGRAMS_PER_TURN || dropped == DROPPED_PER_TURN {
+                    unread = Unread::Some;
+                    break;
+                }
                 let Some((flow, length)) = self.receive_datagram(socket_index) else {
                     break;
                 };
@@ -319,10 +357,9 @@ impl<M: ShardMachine> ShardLoop<M> {
             }
 
             count_messages(taken);
-            behind |= taken == max || dropped == DROPPED_PER_TURN;
+            self.pacer.count_messages(taken + dropped);
         }
-
-        self.update_overload(behind, now);
+        unread
     }
 
     /// Reads a datagram from one of the sockets into `scratch`. Returns its flow and its length.
@@ -344,24 +381,41 @@ impl<M: ShardMachine> ShardLoop<M> {
         Some((flow, length))
     }
 
-    /// Notifies the shard when an overload begins or ends. `behind` is true if this turn has
-    /// probably left input unread.
-    fn update_overload(&mut self, behind: bool, now: Instant) {
+    /// Notifies the shard when an overload begins or ends.
+    pub(super) fn update_overload(&mut self, unread: Unread) {
+        let now = self.clock.now();
         let is_throttling = self.machine.is_throttling_sources();
-        let before = self.overload.level;
-        let Some(level) = self.overload.update(behind, is_throttling, now) else {
+        if let Some(is_overloaded) = self.overload.update(unread, is_throttling, now) {
+            self.machine.handle(now, Input::Overloaded(is_overloaded));
+        }
+    }
+
+    /// Sheds the new requests that have been queued for too long, and serves those for which the
+    /// shard has time.
+    pub(super) fn process_queued_requests(&mut self, unread: Unread) {
+        let Some(shard) = self.machine.shard() else {
             return;
         };
-
-        if let Some(shard) = self.machine.shard() {
-            // While the shard is behind, it rejects the new calls of its busiest sources with 503.
-            shard.set_behind(level >= OverloadLevel::RejectCalls);
+        if !shard.has_queued_requests() {
+            return;
         }
 
-        let had_to_throttle = before == OverloadLevel::ThrottleSources;
-        let must_throttle = level == OverloadLevel::ThrottleSources;
-        if must_throttle != had_to_throttle {
-            self.machine.handle(now, Input::Overloaded(must_throttle));
+        let mut now = self.clock.now();
+        let quota = self.pacer.quota(unread, now);
+        let slice = TimeSlice::starting(now);
+        while !slice.is_over(now) && shard.shed_overdue_request(now) {
+            now = self.clock.now();
+        }
+
+        let start = now;
+        let slice = TimeSlice::starting(start);
+        let mut served = 0;
+        while served < quota && !slice.is_over(now) && shard.serve_queued_request(now) {
+            served += 1;
+            now = self.clock.now();
+        }
+        if served > 0 {
+            self.pacer.on_served(start, now);
         }
     }
 }

@@ -5,9 +5,9 @@
 //! Every queue is bounded, and every output path has a policy for a full queue, so the loop does
 //! not block on sending. It parses neither SIP messages nor the bodies of frames.
 //!
-//! One pass of the loop is a *turn*. It takes a limited batch from each source: the node's other
-//! tasks, the links to other members, SIP connections and UDP sockets. The `inputs` and `outputs`
-//! modules have the two halves of a turn.
+//! One pass of the loop is a *turn*. It takes a batch from each source: the node's other tasks, the
+//! links to other members, SIP connections and UDP sockets. The `inputs` and `outputs` modules have
+//! the two halves of a turn. The thread may have other tasks, so `pacing` keeps a turn short.
 //!
 //! Other tasks reach a shard through its [`ShardInbox`], which has three queues: `fabric` for the
 //! links to other members, `streams` for SIP connections, and `local` for the rest of the node.
@@ -26,12 +26,13 @@ use callring_proto::base::time::{Duration, Instant};
 use callring_proto::io::{
     ControlRequest, ControlResponse, Input, NewCallCounts, Output, TraceRules,
 };
-use callring_proto::shard::Shard;
+use callring_proto::shard::{Pace, Shard};
 use callring_proto::sip::locator::Sealer;
 use tokio::sync::{mpsc, oneshot};
 
 use self::call_log::CallLog;
 use self::dns_runner::DnsRunner;
+use self::pacing::Pacer;
 use self::recorder::{CaptureSink, ShardRecorder};
 use self::task_lease::TaskLeases;
 use self::task_runner::TaskRunner;
@@ -53,6 +54,7 @@ pub(crate) mod dns_runner;
 mod inputs;
 mod outputs;
 mod overload;
+mod pacing;
 pub(crate) mod recorder;
 pub(crate) mod task_lease;
 pub(crate) mod task_runner;
@@ -76,9 +78,6 @@ const FRAMES_PER_TURN: usize = 512;
 const LOCALS_PER_TURN: usize = 256;
 const DATAGRAMS_PER_TURN: usize = 64;
 const STREAMS_PER_TURN: usize = 64;
-/// The datagram limit while the shard has a backlog of queued REGISTERs. It is higher, because the
-/// shard can prioritise the messages that it has read, whereas a socket buffer cannot.
-const DATAGRAMS_PER_REGISTER_BURST_TURN: usize = 1_024;
 /// The limit per turn on datagrams that admission control drops unparsed.
 const DROPPED_PER_TURN: usize = 1_024;
 /// After this many turns without waiting, the loop yields so that tokio polls its sockets.
@@ -104,9 +103,10 @@ pub(crate) trait ShardMachine: Send {
     fn is_refreshing_targets(&self) -> bool {
         false
     }
-    /// Whether the shard has queued REGISTERs. Further ones are then only queued too, which is
-    /// cheap.
-    fn has_queued_registers(&self) -> bool {
+    /// Sets whether new requests are served on arrival.
+    fn set_pace(&mut self, _pace: Pace) {}
+    /// Whether new requests wait to be served.
+    fn has_queued_requests(&self) -> bool {
         false
     }
     /// Whether admission control accepts this message. Otherwise it is dropped.
@@ -144,8 +144,11 @@ impl ShardMachine for Shard {
     fn is_refreshing_targets(&self) -> bool {
         self.has_refreshes_for_drain()
     }
-    fn has_queued_registers(&self) -> bool {
-        self.has_backlog()
+    fn set_pace(&mut self, pace: Pace) {
+        self.set_pace(pace);
+    }
+    fn has_queued_requests(&self) -> bool {
+        self.has_queued_requests()
     }
     fn admits(&mut self, now: Instant, flow: &Flow, bytes: &[u8]) -> bool {
         self.admits(now, flow, bytes)
@@ -307,7 +310,7 @@ pub(crate) struct ShardLoop<M> {
     pending_requests: HashMap<u64, oneshot::Sender<ControlResponse>>,
     /// The ID of the latest control request.
     last_request_id: u64,
-    /// The inputs that `wait` has taken from the three queues for the next turn.
+    /// The inputs that `wait` has taken from the three queues, and that no turn has processed yet.
     fabric_inputs: Vec<FabricInput>,
     stream_inputs: Vec<StreamInput>,
     local_inputs: Vec<LocalInput>,
@@ -326,8 +329,9 @@ pub(crate) struct ShardLoop<M> {
     timers_checked_at: Instant,
     /// Whether [`LocalInput::Stop`] has arrived, which makes the current turn the last.
     stopping: bool,
-    /// Decides from the unread input whether the shard must shed load.
+    /// Decides from the unread input whether the shard must throttle its sources.
     overload: overload::OverloadDetector,
+    pacer: Pacer,
 }
 
 impl<M: ShardMachine> ShardLoop<M> {
@@ -390,6 +394,7 @@ impl<M: ShardMachine> ShardLoop<M> {
             timers_checked_at: parts.clock.now(),
             stopping: false,
             overload: overload::OverloadDetector::default(),
+            pacer: Pacer::new(parts.clock.now()),
         })
     }
 
@@ -398,6 +403,12 @@ impl<M: ShardMachine> ShardLoop<M> {
         let mut timer = Timer::new(tokio::time::Instant::now());
         let mut turns_without_wait = 0;
         while !self.stopping {
+            // The links may run on this thread, and their frames come before further SIP input.
+            if self.pacer.is_resting() || self.machine.has_queued_requests() {
+                tokio::task::yield_now().await;
+                turns_without_wait = 0;
+            }
+
             let has_waited = self.wait(&mut timer).await;
             turns_without_wait = if has_waited {
                 0
@@ -441,22 +452,28 @@ impl<M: ShardMachine> ShardLoop<M> {
             .unwrap_or_else(|| self.clock.now() + Duration::from_hours(1));
         timer.set(self.clock.wake_at(deadline));
 
+        let has_queued_requests = self.machine.has_queued_requests();
+        // A limit of 0 is ready at once, as is right for a batch that the last turn has left.
+        let limit = |is_empty: bool, max: usize| if is_empty { max } else { 0 };
+        let streams_max = limit(self.stream_inputs.is_empty(), STREAMS_PER_TURN);
+        let locals_max = limit(self.local_inputs.is_empty(), LOCALS_PER_TURN);
+
         let mut has_waited = false;
         poll_fn(|cx| {
             let queues = &mut self.queues;
             // Every source is polled even if an earlier one is ready, so that each fills its batch.
-            let mut ready = timer.poll(cx).is_ready();
+            let mut ready = timer.poll(cx).is_ready() || has_queued_requests;
             ready |= queues
                 .fabric
                 .poll_recv_many(cx, &mut self.fabric_inputs, FRAMES_PER_TURN)
                 .is_ready();
             ready |= queues
                 .streams
-                .poll_recv_many(cx, &mut self.stream_inputs, STREAMS_PER_TURN)
+                .poll_recv_many(cx, &mut self.stream_inputs, streams_max)
                 .is_ready();
             ready |= queues
                 .local
-                .poll_recv_many(cx, &mut self.local_inputs, LOCALS_PER_TURN)
+                .poll_recv_many(cx, &mut self.local_inputs, locals_max)
                 .is_ready();
             if let Some(link) = &mut self.store {
                 ready |= link.poll_written(cx).is_ready();
@@ -478,6 +495,8 @@ impl<M: ShardMachine> ShardLoop<M> {
     fn turn(&mut self) {
         self.counters.turns.increment();
         let now = self.clock.now();
+        self.pacer.begin_turn(now);
+        self.machine.set_pace(self.pacer.pace(now));
         self.check_congested(now);
         self.process_timers(now);
 
@@ -485,18 +504,22 @@ impl<M: ShardMachine> ShardLoop<M> {
             self.machine.handle(now, Input::FreeMemory(headroom));
         }
 
-        self.process_local_inputs(now);
+        let unread_locals = self.process_local_inputs(now);
         if let Some((link, shard)) = self.store() {
             link.update(shard, now);
         }
-        let has_more_frames = self.process_fabric_inputs(now);
-        let has_more_messages = self.process_connection_inputs(now);
-        self.process_datagrams(has_more_frames || has_more_messages, now);
+        let unread = unread_locals
+            .max(self.process_fabric_inputs(now))
+            .max(self.process_connection_inputs(now))
+            .max(self.process_datagrams(now));
+        self.update_overload(unread);
+        self.process_queued_requests(unread);
 
         // `Node::ready` reads the readiness once it has this turn's response to its query.
         self.update_readiness();
         self.execute_outputs(self.clock.now());
         self.update_counters();
+        self.pacer.end_turn(unread, self.clock.now());
     }
 
     /// Publishes whether the shard is cut off from most members. The node is then not ready, so

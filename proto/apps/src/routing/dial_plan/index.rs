@@ -24,19 +24,26 @@ pub(super) struct RouteIndex {
 }
 
 impl RouteIndex {
-    pub(super) fn new(routes: &[Route]) -> Self {
+    /// Indexes the routes for which `is_included` is true.
+    pub(super) fn new(routes: &[Route], is_included: fn(&Route) -> bool) -> Self {
         let mut index = Self::default();
 
         // Count how often each key occurs for each URI.
-        let texts_by_route: Vec<Vec<UriText>> = routes.iter().map(required_texts_of).collect();
+        let included = routes
+            .iter()
+            .enumerate()
+            .filter(|(_, route)| is_included(route));
+        let texts_by_route: BTreeMap<usize, Vec<UriText>> = included
+            .map(|(position, route)| (position, required_texts_of(route)))
+            .collect();
         let mut uses: BTreeMap<(usize, &[u8]), usize> = BTreeMap::new();
-        for UriText { uri, alternatives } in texts_by_route.iter().flatten() {
+        for UriText { uri, alternatives } in texts_by_route.values().flatten() {
             for text in alternatives {
                 *uses.entry((*uri, key(text))).or_default() += 1;
             }
         }
 
-        for (position, texts) in texts_by_route.iter().enumerate() {
+        for (&position, texts) in &texts_by_route {
             // File the route under the text that the fewest routes share. Among those, prefer a
             // long one, which is least likely to occur in a URI.
             let best = texts.iter().min_by_key(|UriText { uri, alternatives }| {
@@ -221,7 +228,9 @@ mod tests {
                 let last = 10_000 + size - 1;
                 let uri = format!("sip:+4930{last}@carrier.example.com");
                 let uris = [uri.clone(), uri, format!("sip:{last}@h")];
-                let found: Vec<usize> = RouteIndex::new(&routes.routes).candidates(&uris).collect();
+                let found: Vec<usize> = RouteIndex::new(&routes.routes, |_| true)
+                    .candidates(&uris)
+                    .collect();
                 assert!(found.contains(&(size - 1)), "{pattern}");
                 found.len()
             });

@@ -148,6 +148,20 @@ impl DialPlan {
         self.find(&input).map(|(found, _)| found)
     }
 
+    /// Returns whether an emergency route matches, even if an earlier route does too.
+    /// See [`callring_app::Choose::may_be_emergency`].
+    pub(super) fn matches_emergency_route(&self, invite: &Message, source: Source<'_>) -> bool {
+        let Some(index) = &self.emergency_index else {
+            return false;
+        };
+
+        let input = MatchInput::new(invite, self.caller(invite, source));
+        index
+            .candidates(&input.uris)
+            .filter_map(|position| self.config.routes.get(position))
+            .any(|route| route.matches.test(&input).is_ok())
+    }
+
     /// Returns the placement constraint of the matching route.
     /// See [`callring_app::Choose::placement_hint`].
     pub(super) fn placement(&self, request: &Message, source: Source<'_>) -> PlacementHint<'_> {
