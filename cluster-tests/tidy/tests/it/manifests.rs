@@ -45,6 +45,7 @@ const SANS_IO_CRATES: &[&str] = &[
     "quick-xml",
     "rand",
     "rand_chacha",
+    "regex-automata",
     "regex-lite",
     "regex-syntax",
     "rsip",

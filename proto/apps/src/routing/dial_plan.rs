@@ -10,6 +10,7 @@ mod index;
 mod literals;
 mod lookup;
 mod matching;
+mod pattern_set;
 mod proxy;
 mod route;
 mod summary;
@@ -44,8 +45,8 @@ use crate::media::commands::MediaProfile;
 /// An immutable routing table with an index, so that the cost of a call does not grow with the
 /// number of routes. Clones share the table.
 ///
-/// The index is built from the text of the patterns, so it does not see the `ignore_whitespace`
-/// option of a `RegexBuilder`. Use the flag `(?x)` instead.
+/// The index is built from the text of the patterns, so it does not see the options of a
+/// `RegexBuilder`. Use flags such as `(?i)` and `(?x)` instead.
 #[derive(Clone, Debug, Default)]
 pub struct DialPlan {
     config: Arc<RoutingConfig>,

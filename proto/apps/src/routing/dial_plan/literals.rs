@@ -18,13 +18,17 @@ const CLASS_MAX: usize = 9;
 /// Alternative strings in lower case, one of which occurs in every match.
 pub(super) type RequiredText = Vec<String>;
 
+/// Parses a pattern. That fails for a few valid ones, such as a class with a non-ASCII character.
+pub(super) fn parse(pattern: &str) -> Option<Hir> {
+    // Like the engine, the parser knows classes and case only in ASCII.
+    let mut parser = ParserBuilder::new().unicode(false).utf8(false).build();
+    parser.parse(pattern).ok()
+}
+
 /// Returns the texts that a valid pattern requires. Those with an empty alternative require
 /// nothing, and are left out.
 pub(super) fn required_texts(pattern: &str) -> Vec<RequiredText> {
-    // Like the engine, the parser knows classes and case only in ASCII.
-    let mut parser = ParserBuilder::new().unicode(false).utf8(false).build();
-    let Ok(TextSequence(mut texts)) = parser.parse(pattern).map(|hir| TextSequence::of(&hir))
-    else {
+    let Some(TextSequence(mut texts)) = parse(pattern).map(|hir| TextSequence::of(&hir)) else {
         return Vec::new();
     };
     texts.retain(|text| !text.iter().any(String::is_empty));

@@ -92,7 +92,7 @@ pub(super) struct MatchedRoute<'t> {
 impl DialPlan {
     /// Returns the first matching route, with its captures.
     fn find<'m>(&self, input: &'m MatchInput<'m>) -> Option<(MatchedRoute<'_>, Groups<'m>)> {
-        self.index.candidates(&input.uris).find_map(|position| {
+        self.index.candidates(input).find_map(|position| {
             let route = self.config.routes.get(position)?;
             let is_eligible = match input.origin {
                 Origin::Admitted => true,
@@ -157,7 +157,7 @@ impl DialPlan {
 
         let input = MatchInput::new(invite, self.caller(invite, source));
         index
-            .candidates(&input.uris)
+            .candidates(&input)
             .filter_map(|position| self.config.routes.get(position))
             .any(|route| route.matches.test(&input).is_ok())
     }

@@ -178,15 +178,16 @@ impl Matches {
 
     fn header_captures<'m>(&self, request: &'m Message) -> Option<Captures<'m>> {
         let (name, pattern) = self.header.as_ref()?;
-        let known = HeaderName::from_bytes(name.as_bytes());
-        let is_named = |field: &Field<'m>| match known {
-            HeaderName::Other => field.name_text.eq_ignore_ascii_case(name),
-            known => field.name == known,
-        };
-
-        request
-            .fields()
-            .filter(is_named)
-            .find_map(|field| pattern.captures(field.value))
+        header_values(request, name).find_map(|value| pattern.captures(value))
     }
+}
+
+/// Returns the values of the header fields with this name, in its long or compact form.
+pub(super) fn header_values<'m>(request: &'m Message, name: &str) -> impl Iterator<Item = &'m str> {
+    let known = HeaderName::from_bytes(name.as_bytes());
+    let is_named = move |field: &Field<'m>| match known {
+        HeaderName::Other => field.name_text.eq_ignore_ascii_case(name),
+        known => field.name == known,
+    };
+    request.fields().filter(is_named).map(|field| field.value)
 }
