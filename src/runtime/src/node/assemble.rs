@@ -1,4 +1,4 @@
-//! Builds a node's components from its configuration: shard threads, fabric, keys and metadata.
+//! Builds a node's components from its configuration: fabric, keys and metadata.
 //!
 //! The fabric is started here, because the seeds must first be queried for this node's incarnation
 //! number.
@@ -22,33 +22,13 @@ use crate::membership::former_members::FormerMembers;
 use crate::membership::join;
 use crate::membership::shared_ips;
 use crate::quic::{Fabric, FabricConfig};
-use crate::shard::thread::ShardThread;
-use crate::shard::{ShardInbox, ShardMachine};
+use crate::shard::ShardInbox;
 use crate::store::Recovery;
 use crate::util::Clock;
 
 /// The capacity of the queue of incoming messages of chitchat, which gossips the members' metadata.
 /// The next gossip round makes up for a dropped message.
 const METADATA_QUEUE: usize = 256;
-
-/// Starts one idle thread per shard.
-pub(crate) fn threads<M: ShardMachine + 'static>(
-    shards: u16,
-) -> Result<Vec<ShardThread<M>>, StartError> {
-    (0..shards)
-        .map(ShardThread::start)
-        .collect::<std::io::Result<_>>()
-        .map_err(|source| system_error("a shard's thread", source))
-}
-
-/// Chooses the runtime for links. A single shard shares its thread with the fabric; with several
-/// shards, one thread would be a bottleneck.
-pub(crate) fn link_runtime<M: ShardMachine + 'static>(threads: &[ShardThread<M>]) -> Handle {
-    match threads {
-        [only] => only.runtime().clone(),
-        _ => Handle::current(),
-    }
-}
 
 /// The result of [`join_cluster`].
 pub(crate) struct Joined {

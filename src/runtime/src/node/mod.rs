@@ -73,8 +73,8 @@ impl Node {
     /// Starts a node. On return, its sockets are bound, a seed has responded or timed out, and its
     /// store has been read. [`Node::ready`] waits until it serves.
     ///
-    /// The control task and the fabric run on the caller's tokio runtime, which must have IO and
-    /// time enabled. Each shard has its own thread.
+    /// Tasks and SIP connections run on the caller's tokio runtime, which must have IO and time
+    /// enabled. The shards and the links to other members have threads of their own.
     ///
     /// # Errors
     /// [`StartError`]. Nothing is left running.

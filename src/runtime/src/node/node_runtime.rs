@@ -2,7 +2,7 @@
 //!
 //! The listeners are bound first, so that a port conflict fails the start at once. The store and
 //! the seeds (the configured addresses of other nodes) then give the incarnation number, which
-//! identifies this run of the node. The shards, its worker threads, need that number. The control
+//! identifies this run of the node. The shards, its workers, need that number. The control
 //! task runs the membership protocol, and starts after the shards because it sends them its views
 //! of the members. SIP connections are accepted last, once stored calls have been restored.
 
@@ -18,12 +18,12 @@ use callring_proto::cluster::membership::NAME_BYTES_MAX;
 use callring_proto::cluster::view::{Role, View};
 use callring_proto::shard::{Listener, Scope, ShardConfig};
 use callring_proto::sip::locator::Sealer;
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 use super::assemble::{
-    Joined, join_cluster, link_runtime, membership_timing, own_metadata, random_seed, sealer,
-    system_error, threads,
+    Joined, join_cluster, membership_timing, own_metadata, random_seed, sealer, system_error,
 };
 use super::store_host::NodeStoreHost;
 use crate::config::{NodeConfig, SipLimits, StartError};
@@ -40,7 +40,7 @@ use crate::quic::Fabric;
 use crate::shard::dns_runner::DnsRunner;
 use crate::shard::recorder::{CaptureSink, Recording, capture_channel};
 use crate::shard::task_runner::TaskRunner;
-use crate::shard::thread::ShardThread;
+use crate::shard::thread::{self, ShardThread};
 use crate::shard::{LocalInput, ShardInbox, ShardMachine, ShardParts, ShardQueues, new_inbox};
 use crate::stats::NodeCounters;
 use crate::store::{Health, Recovery};
@@ -53,6 +53,8 @@ use crate::util::{Clock, locked, spawn};
 const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The capacity of the control task's command queue.
 const COMMAND_QUEUE: usize = 64;
+/// How long a drain waits for the control task to announce it.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The components of a running node, behind the public `Node` handle.
 pub struct NodeRuntime {
@@ -87,7 +89,7 @@ pub struct NodeRuntime {
     pub(crate) fabric: Option<Arc<Fabric>>,
     /// The control task's queue.
     pub(crate) commands: mpsc::Sender<Command>,
-    /// The shards' threads, which the shutdown joins.
+    /// The threads of the shards and the links, which the shutdown joins.
     pub(crate) threads: Mutex<Vec<JoinHandle<()>>>,
     /// Holds the reason once a shard has failed.
     failed: watch::Receiver<Option<String>>,
@@ -117,14 +119,15 @@ impl NodeRuntime {
         let listening = listen(&config, &sealer_receiver)?;
 
         let listeners = &listening.descriptors;
-        let threads = threads(config.shards)?;
+        let (shared_thread, threads) = thread::start(config.shards, clock)
+            .map_err(|source| system_error("a shard's thread", source))?;
         let (inboxes, queues): (Vec<_>, Vec<_>) = (0..config.shards).map(|_| new_inbox()).unzip();
         let inboxes: Arc<[ShardInbox]> = inboxes.into();
 
         let counters = Arc::<NodeCounters>::default();
         let initial_sealer = sealer_receiver.borrow().clone();
         let recovery = read_store(&config, &initial_sealer, &counters).await;
-        let link_runtime_handle = link_runtime(&threads);
+        let link_runtime = shared_thread.runtime().clone();
         let Joined {
             identity,
             has_members,
@@ -135,7 +138,7 @@ impl NodeRuntime {
             recovery.as_ref(),
             &inboxes,
             clock,
-            link_runtime_handle,
+            link_runtime.clone(),
         )
         .await?;
 
@@ -192,6 +195,7 @@ impl NodeRuntime {
                 sockets,
             },
         );
+        locked(&node.threads).push(shared_thread.run(node.fabric.clone()));
         launcher.start(shards, &config, &build, &failed)?;
 
         let parts = ControlParts {
@@ -210,7 +214,8 @@ impl NodeRuntime {
             joining_until: has_seeds.then(|| clock.now() + JOIN_TIMEOUT),
             cluster,
         };
-        node.start_control(parts, &config, has_members).await?;
+        node.start_control(parts, &config, has_members, &link_runtime)
+            .await?;
 
         node.start_accepting(recovery, listening.stream_listeners, &context)
             .await?;
@@ -285,19 +290,23 @@ impl NodeRuntime {
         self.connection_context.get_or_init(new).clone()
     }
 
-    /// Starts the control task, and with it the membership protocol. `has_members` is true if a
-    /// seed that is already a member has responded.
+    /// Starts the control task, and with it the membership protocol, on the `runtime` of the links
+    /// that carry its messages. `has_members` is true if a seed that is already a member has
+    /// responded.
     async fn start_control(
         &self,
         parts: ControlParts,
         config: &NodeConfig,
         has_members: bool,
+        runtime: &Handle,
     ) -> Result<(), StartError> {
         let me = parts.identity.member();
-        let control = ControlTask::start(parts)
-            .await
-            .map_err(|error| system_error("metadata gossip", std::io::Error::other(error)))?;
-        spawn(control.run());
+        let started = runtime.spawn(async {
+            spawn(ControlTask::start(parts).await?.run());
+            anyhow::Ok(())
+        });
+        let started = started.await.unwrap_or_else(|error| Err(error.into()));
+        started.map_err(|error| system_error("metadata gossip", std::io::Error::other(error)))?;
 
         let weight = AdmissionWeight::new(&config.placement);
         spawn(weight.run(self.clock, self.counters.clone(), self.commands.downgrade()));
@@ -347,8 +356,8 @@ impl NodeRuntime {
         let (done, applied) = oneshot::channel();
         let command = Command::Draining(draining, done);
         if self.commands.send(command).await.is_ok() {
-            // An error means that the control task has ended.
-            let _ = applied.await;
+            // The control task may have ended, or hang with a shard that shares its thread.
+            let _ = timeout(COMMAND_TIMEOUT, applied).await;
         }
     }
 
@@ -430,8 +439,8 @@ fn check(config: &NodeConfig) -> Result<(), StartError> {
 }
 
 /// What each shard has for itself.
-struct ShardResources<M> {
-    thread: ShardThread<M>,
+struct ShardResources {
+    thread: ShardThread,
     queues: ShardQueues,
     sockets: Sockets,
 }
@@ -450,10 +459,10 @@ struct ShardLauncher<'a> {
 }
 
 impl ShardLauncher<'_> {
-    /// Starts one shard on each thread.
+    /// Starts each shard from its thread.
     fn start<M: ShardMachine + 'static>(
         &self,
-        shards: impl Iterator<Item = ShardResources<M>>,
+        shards: impl Iterator<Item = ShardResources>,
         config: &NodeConfig,
         build: &(impl Fn(ShardConfig) -> M + Clone + Send + 'static),
         failed: &watch::Sender<Option<String>>,
@@ -466,20 +475,9 @@ impl ShardLauncher<'_> {
             } = resources;
             let parts = self.parts(shard, queues, sockets, config);
             let core = self.shard_config(shard, config)?;
-            // A single shard shares its thread with the fabric.
-            let colocated = if config.shards == 1 {
-                self.runtime.fabric.clone()
-            } else {
-                None
-            };
 
             let build = build.clone();
-            let thread = thread.run(
-                parts,
-                move || build(core),
-                on_end(failed.clone()),
-                colocated,
-            );
+            let thread = thread.run(parts, move || build(core), on_end(failed.clone()));
             locked(&self.runtime.threads).push(thread);
         }
         Ok(())

@@ -32,6 +32,7 @@ mod overload;
 mod ready;
 #[cfg(feature = "server")]
 mod revoked;
+mod threads;
 
 const LOOPBACK: ([u8; 4], u16) = ([127, 0, 0, 1], 0);
 /// How long the datagram `stall` blocks a stub.
@@ -80,6 +81,11 @@ impl ShardMachine for Echo {
                 let has_timer_run = self.deadline.is_none_or(|due| due > now);
                 self.log
                     .push(format!("resumed {is_current} {has_timer_run}"));
+            }
+            Input::Sip { flow, bytes } if &bytes[..] == b"thread" => {
+                let name = std::thread::current().name().map(str::to_owned);
+                let bytes = name.unwrap_or_default().into();
+                self.outputs.push(Output::Sip { flow, bytes });
             }
             Input::Sip { bytes, .. } if &bytes[..] == b"resolve" => {
                 self.outputs.push(Output::Resolve(localhost()));

@@ -1,4 +1,4 @@
-//! The event loop of a *shard*, one of the node's worker threads with calls of its own. It collects
+//! The event loop of a *shard*, one of the node's workers with calls of its own. It collects
 //! inputs, passes them to the sans-IO shard, executes its outputs, and sleeps until the next input
 //! or deadline.
 //!
@@ -55,6 +55,7 @@ mod inputs;
 mod outputs;
 mod overload;
 mod pacing;
+mod placement;
 pub(crate) mod recorder;
 pub(crate) mod task_lease;
 pub(crate) mod task_runner;
@@ -398,8 +399,15 @@ impl<M: ShardMachine> ShardLoop<M> {
         })
     }
 
-    /// Runs until [`LocalInput::Stop`] arrives.
-    pub(crate) async fn run(&mut self) {
+    /// Runs on the current thread until [`LocalInput::Stop`] arrives or `must_move` returns true.
+    async fn run(&mut self, must_move: impl Fn() -> bool + Send) -> io::Result<()> {
+        let sockets = std::mem::take(&mut self.sockets).into_iter();
+        self.sockets = sockets
+            .map(SipSocket::move_here)
+            .collect::<io::Result<_>>()?;
+        // Before a move, `wait` has already taken the inputs for a turn.
+        self.turn();
+
         let mut timer = Timer::new(tokio::time::Instant::now());
         let mut turns_without_wait = 0;
         while !self.stopping {
@@ -420,6 +428,9 @@ impl<M: ShardMachine> ShardLoop<M> {
                 tokio::task::yield_now().await;
                 turns_without_wait = 0;
             }
+            if must_move() {
+                return Ok(());
+            }
             self.turn();
         }
 
@@ -433,6 +444,7 @@ impl<M: ShardMachine> ShardLoop<M> {
         if let Some(shard) = self.machine.shard() {
             shard.log_undelivered_cdrs(self.clock.now());
         }
+        Ok(())
     }
 
     /// Waits for an input or a deadline. Returns false if one was already available.

@@ -1,136 +1,196 @@
-//! A shard's thread and its single-threaded tokio runtime, which outlives the shard.
+//! The threads that run a node's shards and links. Each has a single-threaded tokio runtime.
 //!
-//! On a node with one shard, the fabric runs on the same thread. Sending to other members then
-//! wakes no other thread, which halves the cost of replication.
+//! The links and the control task always run on the *shared thread*. A shard runs there too, so
+//! that a frame wakes no other thread, or on a thread of its own while the node is busy.
+//! [`Placement`] decides that, and a shard moves between two turns of its loop, with its sockets.
 //!
-//! A thread starts idle and receives its shard later. The fabric needs the thread's runtime to
-//! query other nodes for this node's incarnation number, without which the shard cannot be built.
+//! The threads start idle. The fabric needs the shared thread to query other nodes for this node's
+//! incarnation number, without which the shards cannot be built.
 
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;
 use std::thread::JoinHandle;
 
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 
 use super::call_log::CallLog;
+use super::placement::{Place, Placement};
 use super::{ShardLoop, ShardMachine, ShardParts, coalescing};
 use crate::quic::Fabric;
+use crate::util::{Clock, HandleExt as _};
 
-/// Constructs the shard on its own thread.
-type Build<M> = Box<dyn FnOnce() -> M + Send>;
-/// Called when the shard ends, with `None` for a requested stop or else the reason.
-type OnEnd = Box<dyn FnOnce(Option<String>) + Send>;
+type Job = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Everything that a thread needs to run its shard.
-struct ShardJob<M> {
-    parts: ShardParts,
-    call_log: Option<CallLog>,
-    build: Build<M>,
-    on_end: OnEnd,
-    /// The fabric, if it runs on this thread.
-    colocated: Option<Arc<Fabric>>,
-}
-
-/// A thread that is waiting for its shard. Dropping this ends the thread.
-pub(crate) struct ShardThread<M> {
+/// A thread that runs its runtime until its job has ended. Dropping this before it has a job ends
+/// the thread.
+struct IdleThread {
     runtime: Handle,
-    /// Hands the shard to the waiting thread.
-    work: oneshot::Sender<ShardJob<M>>,
+    job: oneshot::Sender<Job>,
     thread: JoinHandle<()>,
 }
 
-impl<M: ShardMachine + 'static> ShardThread<M> {
-    /// Starts the thread of shard number `shard`.
-    pub(crate) fn start(shard: u16) -> io::Result<Self> {
+impl IdleThread {
+    fn start(name: String, placement: &Arc<Placement>) -> io::Result<Self> {
+        let (parking, waking) = (placement.clone(), placement.clone());
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_io()
             .enable_time()
-            .on_thread_park(coalescing::before_park)
+            .on_thread_park(move || {
+                parking.update();
+                coalescing::before_park();
+            })
+            .on_thread_unpark(move || waking.on_wake_up())
             .build()?;
         let handle = runtime.handle().clone();
 
-        let (work, waiting) = oneshot::channel::<ShardJob<M>>();
-        let name = format!("callring-{shard}");
+        let (job, waiting) = oneshot::channel::<Job>();
         let thread = std::thread::Builder::new().name(name).spawn(move || {
             runtime.block_on(async {
                 // An error means that the node failed to start.
-                if let Ok(work) = waiting.await {
-                    // Waking the future of `block_on` costs two system calls, and waking a task
-                    // costs none. The task catches the shard's panics itself.
-                    let _ = crate::util::spawn(work.run(shard)).await;
+                if let Ok(job) = waiting.await {
+                    job.await;
                 }
             });
         })?;
 
         Ok(Self {
             runtime: handle,
-            work,
+            job,
             thread,
         })
     }
 
-    /// The thread's runtime. Other tasks that run on it must never block.
-    pub(crate) fn runtime(&self) -> &Handle {
-        &self.runtime
-    }
-
-    /// Starts the shard. After it stops, the thread keeps running until a `colocated` fabric has
-    /// closed.
-    pub(crate) fn run(
-        self,
-        parts: ShardParts,
-        build: impl FnOnce() -> M + Send + 'static,
-        on_end: impl FnOnce(Option<String>) + Send + 'static,
-        colocated: Option<Arc<Fabric>>,
-    ) -> JoinHandle<()> {
-        let work = ShardJob {
-            parts,
-            call_log: CallLog::open(),
-            build: Box::new(build),
-            on_end: Box::new(on_end),
-            colocated,
-        };
+    fn run(self, job: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
         // The thread is waiting for exactly this.
-        let _ = self.work.send(work);
+        let _ = self.job.send(Box::pin(job));
         self.thread
     }
 }
 
-impl<M: ShardMachine> ShardJob<M> {
-    async fn run(self, shard: u16) {
-        let Self {
-            parts,
-            call_log,
-            build,
-            on_end,
-            colocated,
-        } = self;
-        let outcome = catch_panic(async {
-            match ShardLoop::new(parts, build(), call_log) {
-                Ok(mut shard) => {
-                    shard.run().await;
-                    None
-                }
-                Err(error) => Some(error.to_string()),
+/// The thread of the links, which also runs the shards while the node is not busy.
+pub(crate) struct SharedThread {
+    thread: IdleThread,
+    /// Closes when all shards have ended.
+    shards: mpsc::Receiver<()>,
+}
+
+impl SharedThread {
+    /// The thread's runtime. Other tasks that run on it must never block.
+    pub(crate) fn runtime(&self) -> &Handle {
+        &self.thread.runtime
+    }
+
+    /// Keeps the thread running until all shards have ended and the fabric has closed.
+    pub(crate) fn run(self, fabric: Option<Arc<Fabric>>) -> JoinHandle<()> {
+        let Self { thread, mut shards } = self;
+        thread.run(async move {
+            shards.recv().await;
+            if let Some(fabric) = fabric {
+                fabric.wait_until_closed().await;
             }
         })
-        .await
-        .unwrap_or_else(|| Some("the shard panicked".into()));
+    }
+}
 
-        if let Some(reason) = &outcome {
-            tracing::error!(
-                shard,
-                reason,
-                "a shard failed; this node stops, and other members take over its calls"
-            );
-        }
+/// A shard's own thread, which is waiting for that shard.
+pub(crate) struct ShardThread {
+    thread: IdleThread,
+    runtimes: ShardRuntimes,
+}
 
-        on_end(outcome);
-        if let Some(fabric) = colocated {
-            fabric.wait_until_closed().await;
+/// Starts the shared thread and one thread per shard.
+pub(crate) fn start(shards: u16, clock: Clock) -> io::Result<(SharedThread, Vec<ShardThread>)> {
+    let placement = Arc::new(Placement::new(shards, clock));
+    let shared = IdleThread::start("callring-shared".into(), &placement)?;
+    let (keeps_shared_running, running_shards) = mpsc::channel(1);
+
+    let start_own = |shard| {
+        let thread = IdleThread::start(format!("callring-{shard}"), &placement)?;
+        let runtimes = ShardRuntimes {
+            shared: shared.runtime.clone(),
+            own: thread.runtime.clone(),
+            placement: placement.clone(),
+            _keeps_shared_running: keeps_shared_running.clone(),
+        };
+        Ok(ShardThread { thread, runtimes })
+    };
+    let own = (0..shards).map(start_own).collect::<io::Result<_>>()?;
+
+    let shared = SharedThread {
+        thread: shared,
+        shards: running_shards,
+    };
+    Ok((shared, own))
+}
+
+impl ShardThread {
+    /// Builds the shard on this thread, and runs it. When it ends, `on_end` gets `None` for a
+    /// requested stop, or else the reason.
+    pub(crate) fn run<M: ShardMachine + 'static>(
+        self,
+        parts: ShardParts,
+        build: impl FnOnce() -> M + Send + 'static,
+        on_end: impl FnOnce(Option<String>) + Send + 'static,
+    ) -> JoinHandle<()> {
+        let Self { thread, runtimes } = self;
+        let call_log = CallLog::open();
+        thread.run(async move {
+            let shard = parts.shard;
+            let outcome = catch_panic(async {
+                let shard_loop = ShardLoop::new(parts, build(), call_log)?;
+                runtimes.run(Box::new(shard_loop)).await
+            });
+            let outcome = outcome.await.unwrap_or_else(|| Err(panicked()));
+
+            let reason = outcome.err().map(|error| error.to_string());
+            if let Some(reason) = &reason {
+                tracing::error!(
+                    shard,
+                    reason,
+                    "a shard failed; this node stops, and other members take over its calls"
+                );
+            }
+            on_end(reason);
+        })
+    }
+}
+
+fn panicked() -> io::Error {
+    io::Error::other("the shard panicked")
+}
+
+/// The two runtimes between which a shard moves.
+struct ShardRuntimes {
+    shared: Handle,
+    own: Handle,
+    placement: Arc<Placement>,
+    _keeps_shared_running: mpsc::Sender<()>,
+}
+
+impl ShardRuntimes {
+    /// Runs the shard until it stops, each time where the placement wants it.
+    async fn run<M: ShardMachine + 'static>(&self, mut shard: Box<ShardLoop<M>>) -> io::Result<()> {
+        let mut place = Place::SharedThread;
+        while !shard.stopping {
+            let (runtime, next_place) = match place {
+                Place::SharedThread => (&self.shared, Place::OwnThread),
+                Place::OwnThread => (&self.own, Place::SharedThread),
+            };
+
+            // Waking the future of `block_on` costs two system calls, and waking a task costs none.
+            let (leave, left) = oneshot::channel();
+            let placement = self.placement.clone();
+            runtime.spawn_boxed(async move {
+                let outcome = shard.run(|| placement.update() != place).await;
+                let _ = leave.send(outcome.map(|()| shard));
+            });
+            shard = left.await.map_err(|_| panicked())??;
+            place = next_place;
         }
+        Ok(())
     }
 }
 

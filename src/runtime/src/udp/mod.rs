@@ -217,6 +217,12 @@ impl SipSocket {
         })
     }
 
+    /// Moves the socket's registration to the calling thread's runtime.
+    pub(crate) fn move_here(self) -> io::Result<Self> {
+        let socket = UdpSocket::from_std(self.socket.into_std()?)?;
+        Ok(Self { socket, ..self })
+    }
+
     pub(crate) const fn belongs_to(&self, listener: u16) -> bool {
         self.listener == listener
     }
