@@ -10,6 +10,7 @@ from contextlib import closing
 from functools import partial
 
 import asterisk
+import opensips
 import servers
 from conferences import conferences
 from load import Callers, Crowd, Outcome, measure
@@ -47,12 +48,13 @@ def rates(quick: bool) -> Figures:
         peers["Kamailio"] = servers.kamailio_dialogs
     if asterisk.fetch():
         peers["Asterisk"] = asterisk.start
+    if opensips.BUILD:
+        peers["OpenSIPS"] = partial(opensips.start, opensips.BUILD.resolve())
 
     comparisons: list[tuple[str, Starter, int, list[str]]] = [
         ("Standalone `answer`", STANDALONE, 4000, ["SIPp's UAS"]),
-        ("Replicated `b2bua`", B2BUA, 1000, ["Kamailio"]),
-        ("Replicated `b2bua`", B2BUA, 500, ["Kamailio"]),
-        ("Replicated `b2bua`", B2BUA, 50, ["Kamailio", "Asterisk"]),
+        ("Replicated `b2bua`", B2BUA, 500, ["OpenSIPS", "Kamailio"]),
+        ("Replicated `b2bua`", B2BUA, 50, ["OpenSIPS", "Kamailio", "Asterisk"]),
     ]
     for name, start, rate, compared in comparisons:
         own = cost(start, rate, quick)
@@ -60,6 +62,11 @@ def rates(quick: bool) -> Figures:
         for peer in compared:
             other = cost(peers[peer], rate, quick) if peer in peers else float("nan")
             yield f"{name} at {rate:,} calls/s, ratio to {peer}", own / other
+
+
+def shards(quick: bool) -> Figures:
+    one, eight = (cost(partial(B2BUA, shards=count), 500, quick) for count in (1, 8))
+    yield "Replicated `b2bua` at 500 calls/s, eight shards to one", eight / one
 
 
 def routes(quick: bool) -> Figures:
@@ -198,16 +205,14 @@ def resting(nodes: Nodes, seconds: float) -> list[float]:
 
 
 def idle(quick: bool) -> Figures:
-    for shards in (1, 2):
-        with closing(Machine()) as machine:
-            nodes = Nodes(machine, 3, shards=shards)
-            empty = resting(nodes, 3 if quick else 10)[0]
-            Crowd(machine).call(1000, 1000, [nodes.host])
-            time.sleep(0 if quick else 30)  # The INVITE transactions last 32 s.
-            holding = resting(nodes, 3 if quick else 10)[0]
-        name = "One shard" if shards == 1 else "Two shards"
-        yield f"{name}, without calls, ms/s", empty * 1e3
-        yield f"{name}, with 1,000 calls, to that", holding / empty
+    with closing(Machine()) as machine:
+        nodes = Nodes(machine, 3)
+        empty = resting(nodes, 3 if quick else 10)[0]
+        Crowd(machine).call(1000, 1000, [nodes.host])
+        time.sleep(0 if quick else 30)  # The INVITE transactions last 32 s.
+        holding = resting(nodes, 3 if quick else 10)[0]
+    yield "Without calls, ms/s", empty * 1e3
+    yield "With 1,000 calls, to that", holding / empty
 
 
 def scaling(quick: bool) -> Figures:
@@ -238,7 +243,7 @@ def turns(_quick: bool) -> Figures:
 
 # The parts that run by default. Each has a table in docs/performance.md.
 DOCUMENTED = (
-    *(rates, wakeups, idle, overload, scaling, held, recovery, redials, deaths),
+    *(rates, shards, wakeups, idle, overload, scaling, held, recovery, redials, deaths),
     *(stores, streams, speech, conferences, twiml, pbx),
 )
 PARTS: dict[str, Callable[[bool], Figures]] = {

@@ -73,9 +73,9 @@ def kamailio_dmq(machine):
 
 
 class Nodes(Server):
-    """callring, of one shard each; several are a cluster with two copies of each call. With `keys` it has TCP and TLS too."""
+    """callring with its default settings; several are a cluster. With `keys` it has TCP and TLS too."""
 
-    def __init__(self, machine, count, joins=False, keys=None, routes="", shards=1, store=""):
+    def __init__(self, machine, count, joins=False, keys=None, routes="", shards=None, store=""):
         self.routes, self.shards, self.store = routes, shards, store
         others = [called(machine)] if joins else []
         super().__init__(machine, machine.host(1), [], others)
@@ -100,14 +100,15 @@ class Nodes(Server):
 
     def node(self, number, count):
         host = self.machine.host(number)
-        text = f'[node]\nname = "n{number}"\nshards = {self.shards}\n[admin]\nlisten = "{host}:8060"\n' \
+        shards = f"shards = {self.shards}\n" if self.shards else ""
+        text = f'[node]\nname = "n{number}"\n{shards}[admin]\nlisten = "{host}:8060"\n' \
                f'[[sip.listener]]\nlisten = "udp://{host}:5060"\n'
         if self.keys:
             text += f'[[sip.listener]]\nlisten = "tcp://{host}:5060"\n[[sip.listener]]\nlisten = "tls://{host}:5061"\n' \
                     f'[sip]\ncertificates = ["{self.keys}"]\n'
         if count > 1:
             store = self.store.replace("NODE", f"n{number}")
-            text += f'[replication]\ncopies = 2\n{store}[cluster]\nlisten = "{host}:7060"\n' \
+            text += f'[replication]\n{store}[cluster]\nlisten = "{host}:7060"\n' \
                     f'pki = "{self.machine.folder}/pki"\nseeds = ["{self.host}:7060"]\n'
         if self.joins:
             to = f"sip:called@{self.machine.host(200)}:5060"

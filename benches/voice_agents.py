@@ -30,7 +30,6 @@ def start_node(machine: Machine, settings: str) -> list[subprocess.Popen[str]]:
     wait_for("rtpengine listens", lambda: bound(media, 2223), program=engine)
     config = machine.folder / "node.toml"
     config.write_text(f"""
-        node.shards = 1
         admin.listen = "{sip}:8060"
         sip.listener = [{{ listen = "udp://{sip}:5060" }}]
         app = {{ kind = "agent", agent = {{ {settings}, timeout_ms = 30000 }} }}
