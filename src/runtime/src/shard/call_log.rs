@@ -2,6 +2,7 @@
 //!
 //! A separate task writes the call lines, so shards never wait for logging.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use callring_proto::base::escape::Escaped;
@@ -11,7 +12,8 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::util::{BatchPacer, spawn};
 
-/// The capacity of the queue of ended calls. Entries that do not fit are dropped and counted.
+/// The capacity of the queue of ended calls, for each shard. Entries that do not fit are dropped
+/// and counted.
 const QUEUE_MAX: usize = 4_096;
 
 /// An entry of the queue.
@@ -22,24 +24,24 @@ struct Entry {
     dropped_before: u64,
 }
 
-/// A shard's handle to its call log writer.
-#[derive(Debug)]
+/// A shard's handle to the call log writer. All shards share one, and thus its wake-ups.
+#[derive(Clone, Debug)]
 pub(crate) struct CallLog {
     ends: mpsc::Sender<Entry>,
     /// The number of entries dropped since the last one that was queued.
     dropped: u64,
-    /// Dropping this makes the writer flush the remaining entries immediately.
-    _open: oneshot::Sender<()>,
+    /// Dropping the last of these makes the writer flush the remaining entries immediately.
+    _open: Arc<oneshot::Sender<()>>,
 }
 
 impl CallLog {
     /// Starts the writer on the current runtime. Returns `None` if call logging is disabled.
-    pub(crate) fn open() -> Option<Self> {
+    pub(crate) fn open(shards: u16) -> Option<Self> {
         if !tracing::enabled!(target: "callring::calls", tracing::Level::INFO) {
             return None;
         }
 
-        let (ends, mut waiting) = mpsc::channel::<Entry>(QUEUE_MAX);
+        let (ends, mut waiting) = mpsc::channel::<Entry>(QUEUE_MAX * usize::from(shards));
         let (open, mut closed) = oneshot::channel::<()>();
         spawn(async move {
             let mut batch = Vec::new();
@@ -71,7 +73,7 @@ impl CallLog {
         Some(Self {
             ends,
             dropped: 0,
-            _open: open,
+            _open: Arc::new(open),
         })
     }
 

@@ -1,24 +1,29 @@
-//! Coalesces the wake-ups of a busy shard, as a network card coalesces interrupts.
+//! Coalesces the wake-ups of a busy thread, as a network card coalesces interrupts.
 //!
 //! Waking a thread and sending a packet to a replica cost more than processing a SIP message. A
-//! busy shard therefore runs once per interval. All messages of that interval share the wake-up,
+//! busy thread therefore runs once per interval. All messages of that interval share the wake-up,
 //! and the call states that they change are replicated in one round trip (group commit).
 //!
-//! The shard's thread sleeps for the rest of the interval just before its runtime would wait for
-//! IO. A shard that is not busy never sleeps this way, so light traffic gets no extra delay.
+//! The thread sleeps for the rest of the interval just before its runtime would wait for IO. A
+//! thread that is not busy never sleeps this way, so light traffic gets no extra delay.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-/// The time between the wake-ups of a busy shard, and thus the most that an input is delayed.
-const INTERVAL: Duration = Duration::from_millis(2);
+/// The longest time between the wake-ups of a busy thread, and thus the most that an input is
+/// delayed. A round trip to a replica takes about as long. Above 6 ms, that would raise the
+/// timeout of the failure detector.
+const INTERVAL_MAX: Duration = Duration::from_millis(4);
+const INTERVAL_MIN: Duration = Duration::from_millis(2);
+/// Within those bounds, an interval is to collect this many SIP messages.
+const BATCH_MESSAGES: u32 = 16;
 /// The time over which SIP messages are counted.
 const WINDOW: Duration = Duration::from_millis(100);
-/// A shard is busy if it has received this many SIP messages in the last window.
-const BUSY_MESSAGES: usize = 200;
+/// A thread is busy if its shards have received this many SIP messages in the last window.
+const BUSY_MESSAGES: usize = 100;
 
 thread_local! {
-    /// The runtime's hook has no access to the shard, so the two share this.
+    /// The runtime's hook has no access to the shards, so they share this.
     static COALESCER: Cell<Coalescer> = Cell::new(Coalescer::new(Instant::now()));
 }
 
@@ -27,8 +32,8 @@ struct Coalescer {
     window_start: Instant,
     /// The SIP messages received since `window_start`.
     messages: usize,
-    /// Whether the previous window had enough messages.
-    is_busy: bool,
+    /// `None` unless the previous window had enough messages.
+    interval: Option<Duration>,
     /// When the latest pause ended, or will end.
     woken_at: Instant,
 }
@@ -38,7 +43,7 @@ impl Coalescer {
         Self {
             window_start: now,
             messages: 0,
-            is_busy: false,
+            interval: None,
             woken_at: now,
         }
     }
@@ -48,27 +53,31 @@ impl Coalescer {
         let elapsed = now - self.window_start;
         if elapsed >= WINDOW {
             // A much longer window means that the thread has been idle in between.
-            self.is_busy = self.messages >= BUSY_MESSAGES && elapsed < WINDOW * 2;
+            let is_busy = self.messages >= BUSY_MESSAGES && elapsed < WINDOW * 2;
+            self.interval = is_busy.then(|| {
+                let messages = u32::try_from(self.messages).unwrap_or(u32::MAX);
+                (elapsed * BATCH_MESSAGES / messages).clamp(INTERVAL_MIN, INTERVAL_MAX)
+            });
             self.window_start = now;
             self.messages = 0;
         }
-        if !self.is_busy {
+        let Some(interval) = self.interval else {
             return Duration::ZERO;
-        }
+        };
 
-        self.woken_at = (self.woken_at + INTERVAL).max(now);
+        self.woken_at = (self.woken_at + interval).max(now);
         self.woken_at - now
     }
 }
 
-/// Counts SIP messages that this thread's shard has received.
+/// Counts SIP messages that a shard has received on this thread.
 pub(super) fn count_messages(count: usize) {
     let mut coalescer = COALESCER.get();
     coalescer.messages = coalescer.messages.saturating_add(count);
     COALESCER.set(coalescer);
 }
 
-/// Sleeps for the rest of the interval if the shard is busy. The thread's runtime calls this when
+/// Sleeps for the rest of the interval if the thread is busy. Its runtime calls this when
 /// no task can run. A tokio timer would not do, because each packet ends the runtime's own wait.
 pub(crate) fn before_park() {
     let mut coalescer = COALESCER.get();
@@ -84,21 +93,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_busy_shard_with_spare_time_sleeps() {
+    fn only_a_busy_thread_with_spare_time_sleeps() {
         let start = Instant::now();
         let mut coalescer = Coalescer::new(start);
         let mut pause = |messages, at| {
             coalescer.messages += messages;
             coalescer.next_pause(start + at)
         };
-        let (zero, work) = (Duration::ZERO, INTERVAL / 4);
+        let (zero, work) = (Duration::ZERO, INTERVAL_MAX / 4);
         assert_eq!(pause(BUSY_MESSAGES - 1, WINDOW), zero);
         assert_eq!(pause(0, WINDOW + work), zero);
         assert_eq!(pause(BUSY_MESSAGES, WINDOW * 2), zero);
         assert_eq!(pause(0, WINDOW * 2 + work), work * 3);
-        assert_eq!(pause(0, WINDOW * 2 + INTERVAL * 3), zero);
+        assert_eq!(pause(0, WINDOW * 2 + INTERVAL_MAX * 3), zero);
         // A burst long ago does not count.
         assert_eq!(pause(BUSY_MESSAGES, WINDOW * 9), zero);
         assert_eq!(pause(0, WINDOW * 9 + work), zero);
+        // At a high rate, the socket buffer must not overflow during a pause.
+        assert_eq!(pause(BUSY_MESSAGES * 20, WINDOW * 10), zero);
+        assert_eq!(pause(0, WINDOW * 10 + work), INTERVAL_MIN - work);
     }
 }

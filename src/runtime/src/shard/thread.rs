@@ -99,6 +99,7 @@ impl SharedThread {
 pub(crate) struct ShardThread {
     thread: IdleThread,
     runtimes: ShardRuntimes,
+    call_log: Option<CallLog>,
 }
 
 /// Starts the shared thread and one thread per shard.
@@ -106,6 +107,7 @@ pub(crate) fn start(shards: u16, clock: Clock) -> io::Result<(SharedThread, Vec<
     let placement = Arc::new(Placement::new(shards, clock));
     let shared = IdleThread::start("callring-shared".into(), &placement)?;
     let (keeps_shared_running, running_shards) = mpsc::channel(1);
+    let call_log = CallLog::open(shards);
 
     let start_own = |shard| {
         let thread = IdleThread::start(format!("callring-{shard}"), &placement)?;
@@ -115,7 +117,11 @@ pub(crate) fn start(shards: u16, clock: Clock) -> io::Result<(SharedThread, Vec<
             placement: placement.clone(),
             _keeps_shared_running: keeps_shared_running.clone(),
         };
-        Ok(ShardThread { thread, runtimes })
+        Ok(ShardThread {
+            thread,
+            runtimes,
+            call_log: call_log.clone(),
+        })
     };
     let own = (0..shards).map(start_own).collect::<io::Result<_>>()?;
 
@@ -135,8 +141,11 @@ impl ShardThread {
         build: impl FnOnce() -> M + Send + 'static,
         on_end: impl FnOnce(Option<String>) + Send + 'static,
     ) -> JoinHandle<()> {
-        let Self { thread, runtimes } = self;
-        let call_log = CallLog::open();
+        let Self {
+            thread,
+            runtimes,
+            call_log,
+        } = self;
         thread.run(async move {
             let shard = parts.shard;
             let outcome = catch_panic(async {
