@@ -16,12 +16,13 @@ use callring_base::ids::CallId;
 use callring_base::time::{Duration, Instant};
 pub use connectivity::{Connectivity, ConnectivityMut, Outage};
 pub use owned::{Owned, OwnedMut};
-pub use records::{Gauges, RecordStatus, Records};
+pub use records::{RecordStatus, Records};
 pub use routing::Routing;
 pub use setup::{Setup, SetupMut};
 pub use store::Persistence;
 
 use crate::dispatch::Cluster;
+pub use crate::records::Gauges;
 use crate::records::Role;
 use crate::stats::Stats;
 
@@ -107,6 +108,12 @@ impl<HeldOutput> Cluster<HeldOutput> {
     #[must_use]
     pub fn store(&mut self) -> Persistence<'_, HeldOutput> {
         Persistence { cluster: self }
+    }
+
+    /// Counts the records that have changed since the last count, up to `budget` of them. Returns
+    /// the gauges, or `None` if the caller must call again.
+    pub fn count_gauges(&mut self, budget: usize) -> Option<Gauges> {
+        self.records.count_gauges(&self.cx, budget)
     }
 
     /// Returns the counters.

@@ -1,71 +1,19 @@
 //! Queries about a shard's records, for the shard, the command line and tests.
 //!
-//! Gauges are computed by scanning the record table. So that no single scan takes long, the
-//! segments of the ring can be scanned one at a time. Named records are counted apart from calls.
-//!
 //! To list the records of the whole cluster, each member lists those that it owns. A record whose
 //! owner changes or fails meanwhile could appear in no list, which [`Records::is_unlisted_by`]
 //! detects.
 
-use callring_base::ids::{Ballot, CallId, MemberId, SHARED, SUBSCRIPTION, USER, Version};
+use callring_base::ids::{Ballot, CallId, MemberId, Version};
 use callring_base::time::{Instant, millis};
 
 use crate::context::ClusterContext;
 use crate::owner::OwnedCall;
-use crate::records::{RecordTable, Role, StoreTracker};
+#[cfg(test)]
+use crate::records::{Contribution, Gauges};
+use crate::records::{RecordTable, Role, StoreTracker, has_no_other_replica};
 use crate::recovery::{PendingRecords, RecoveryCounts};
 use crate::wire::{Members, Record};
-
-/// The current gauges of one shard.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Gauges {
-    /// Owned calls that have not ended.
-    pub owned: u64,
-    /// Replicas of calls that have not ended.
-    pub copies: u64,
-    /// Owned calls with fewer live replicas than the policy requires.
-    pub under_replicated: u64,
-    /// Owned calls that are still being set up: they need no replicas yet, or have no committed
-    /// version.
-    pub in_setup: u64,
-    /// Answered calls that would be lost if this member failed. These are owned calls whose
-    /// committed version no other present member has acknowledged, and replicas of an absent
-    /// owner's calls that list no other present member.
-    pub uncovered: u64,
-    /// Answered calls that are owned here, and that no other present member can read.
-    pub without_reader: u64,
-    /// Outputs, such as SIP messages, that wait until their call's state is replicated.
-    pub held: u64,
-    /// Owned user records (registrations).
-    pub names: u64,
-    /// User and subscription records, owned or replicated, that would be lost if this member
-    /// failed.
-    pub names_uncovered: u64,
-    /// Owned shared records, which applications read and change (NAMES.md N23).
-    pub shared: u64,
-    /// Shared records, owned or replicated, that would be lost if this member failed.
-    pub shared_uncovered: u64,
-    /// Replicas that are being claimed, or whose owner is gone. No owner may be counting them.
-    pub ownerless: u64,
-}
-
-impl Gauges {
-    /// Adds `other` to each gauge.
-    pub fn add(&mut self, other: Self) {
-        self.owned += other.owned;
-        self.copies += other.copies;
-        self.under_replicated += other.under_replicated;
-        self.in_setup += other.in_setup;
-        self.uncovered += other.uncovered;
-        self.without_reader += other.without_reader;
-        self.held += other.held;
-        self.names += other.names;
-        self.names_uncovered += other.names_uncovered;
-        self.shared += other.shared;
-        self.shared_uncovered += other.shared_uncovered;
-        self.ownerless += other.ownerless;
-    }
-}
 
 /// The local status of a record, which the simulator's checkers compare.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -122,116 +70,22 @@ impl<'a, HeldOutput> Records<'a, HeldOutput> {
             old: record.old.clone(),
             ended: record.has_ended(),
             owner_absent: self.cx.is_absent(record.ballot.owner, key),
-            alone: owned.is_some_and(|owned| self.has_no_other_replica(owned.record())),
+            alone: owned.is_some_and(|owned| has_no_other_replica(owned.record(), self.cx)),
         })
     }
 
-    /// Returns whether every replica that `record` lists, other than this member, is absent.
-    fn has_no_other_replica(&self, record: &Record) -> bool {
-        record
-            .listed()
-            .filter(|member| *member != self.cx.me())
-            .all(|member| self.cx.is_absent(member, record.key))
-    }
-
-    /// Returns the gauges for one of `count` segments of the ring, and the number of entries
-    /// visited.
-    #[must_use]
-    pub fn gauges_in(&self, segment: u8, count: u8) -> (Gauges, usize) {
+    /// Counts the gauges of all records anew.
+    #[cfg(test)]
+    pub(crate) fn recount(&self) -> Gauges {
         let mut gauges = Gauges::default();
-        let mut visited = 0;
-        for (key, entry) in self.records.segment(segment, count) {
-            visited += 1;
-            if !key.is_name() {
-                self.gauge(&entry.role, &mut gauges);
-            } else if let Some(kind @ (USER | SHARED | SUBSCRIPTION)) = key.kind() {
-                self.gauge_named_record(kind, &entry.role, &mut gauges);
-            }
+        for (key, entry) in self.records.iter() {
+            gauges.apply(
+                key,
+                Contribution::of(&entry.role, self.cx),
+                u64::wrapping_add,
+            );
         }
-
-        (gauges, visited)
-    }
-
-    /// Counts a named record like a call, and adds the result to the gauges of its kind.
-    fn gauge_named_record(&self, kind: u8, role: &Role<HeldOutput>, gauges: &mut Gauges) {
-        let mut counted = Gauges::default();
-        self.gauge(role, &mut counted);
-
-        gauges.ownerless += counted.ownerless;
-        match kind {
-            USER => {
-                gauges.names += counted.owned;
-                gauges.names_uncovered += counted.uncovered;
-            }
-            SUBSCRIPTION => gauges.names_uncovered += counted.uncovered,
-            _ => {
-                gauges.shared += counted.owned;
-                gauges.shared_uncovered += counted.uncovered;
-            }
-        }
-    }
-
-    /// Adds one entry of the record table to the gauges.
-    fn gauge(&self, role: &Role<HeldOutput>, gauges: &mut Gauges) {
-        match role {
-            Role::Owned(owned) => self.gauge_owned(owned, gauges),
-            Role::Replica(replica) => {
-                let record = &replica.record;
-                let is_ownerless =
-                    !record.has_ended() && self.cx.view().is_gone(record.ballot.owner);
-                gauges.ownerless += u64::from(is_ownerless);
-                self.gauge_replica(record, gauges);
-            }
-            Role::Claiming(claim) if claim.best().is_placeholder() => {}
-            Role::Claiming(claim) => {
-                gauges.ownerless += u64::from(!claim.best().has_ended());
-                self.gauge_replica(claim.best(), gauges);
-            }
-            Role::None => {}
-        }
-    }
-
-    fn gauge_owned(&self, owned: &OwnedCall<HeldOutput>, gauges: &mut Gauges) {
-        let record = owned.record();
-        gauges.held += owned.held() as u64;
-        if record.has_ended() {
-            return;
-        }
-        gauges.owned += 1;
-
-        // An empty named record, or a call without a committed version, has sent no response that
-        // its loss could contradict.
-        let is_blank = record.key.is_name() && record.state.is_empty();
-        let is_uncommitted = is_blank || (owned.is_active() && owned.committed() == 0);
-        let needs_no_replicas_yet = owned.is_local_only() && !owned.awaits_replica_target();
-        gauges.in_setup += u64::from(is_uncommitted || needs_no_replicas_yet);
-        if needs_no_replicas_yet {
-            return;
-        }
-
-        // Unlike `ClusterContext::is_present`, this needs no link. A member keeps its replica while
-        // it reconnects.
-        let is_present = |member: &&MemberId| !self.cx.is_absent(**member, record.key);
-        let copies = record.members.iter().filter(is_present).count();
-        gauges.under_replicated += u64::from(copies + 1 < self.cx.policy.copies);
-
-        // The call survives this member if another present member has its committed version.
-        let is_covered = record.listed().any(|member| {
-            let has_committed = owned.acks.version(member) >= Some(owned.committed().max(1));
-            member != self.cx.me() && has_committed && is_present(&&member)
-        });
-        gauges.uncovered += u64::from(!is_covered && !is_uncommitted);
-        gauges.without_reader += u64::from(is_covered && owned.lacks_reader(self.cx));
-    }
-
-    fn gauge_replica(&self, record: &Record, gauges: &mut Gauges) {
-        if record.has_ended() {
-            return;
-        }
-
-        gauges.copies += 1;
-        let orphaned = self.cx.is_absent(record.ballot.owner, record.key);
-        gauges.uncovered += u64::from(orphaned && self.has_no_other_replica(record));
+        gauges
     }
 
     /// Returns the keys of the calls, or with `names` of the named records, in one segment of the

@@ -7,6 +7,7 @@
 use callring_base::ids::{Ballot, MemberId};
 use callring_base::time::Instant;
 
+use super::gauges::Contribution;
 use super::pending_claim::PendingClaim;
 use super::replica::Replica;
 use crate::context::ClusterContext;
@@ -48,6 +49,8 @@ pub(crate) struct RecordEntry<HeldOutput> {
     /// periods start at this time: a former owner's wait for the new owner's record, the back-off
     /// between competing claims (both rule 15), and the lifetime of an entry without a role.
     pub(crate) changed_at: Instant,
+    /// What the gauges include of this entry, unless it may have changed since they were counted.
+    pub(super) counted: Option<Contribution>,
 }
 
 impl<HeldOutput> RecordEntry<HeldOutput> {
@@ -59,6 +62,7 @@ impl<HeldOutput> RecordEntry<HeldOutput> {
             role: Role::None,
             handed_to: None,
             changed_at: now,
+            counted: None,
         }
     }
 

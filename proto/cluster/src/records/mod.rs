@@ -5,9 +5,11 @@
 //! replica cannot resurrect the call (PROTOCOL.md rule 13).
 
 mod entry;
+mod gauges;
 mod pending_claim;
 mod replica;
 mod store_tracker;
+mod tally;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,9 +18,14 @@ use callring_base::map::{BoxMap, KeyedState, Map};
 use callring_base::time::Instant;
 
 pub(super) use self::entry::{RecordEntry, Role};
+#[cfg(test)]
+pub(super) use self::gauges::Contribution;
+pub use self::gauges::Gauges;
+pub(super) use self::gauges::has_no_other_replica;
 pub(super) use self::pending_claim::{ClaimStatus, PendingClaim, Recipients};
 pub(super) use self::replica::Replica;
 pub(super) use self::store_tracker::StoreTracker;
+use self::tally::Tally;
 use crate::context::{ClusterContext, ReleaseMark};
 use crate::owner::OwnedCall;
 use crate::wire::{Members, Record};
@@ -58,6 +65,7 @@ impl ReleaseMarks {
 pub(super) struct RecordTable<HeldOutput> {
     entries: BoxMap<CallId, RecordEntry<HeldOutput>>,
     released: ReleaseMarks,
+    tally: Tally,
     /// The changes that await writing, or `None` if this member has no store.
     pub(super) store_tracker: Option<Box<StoreTracker>>,
     /// When an owned record last became a replica.
@@ -69,6 +77,7 @@ impl<HeldOutput> RecordTable<HeldOutput> {
         Self {
             entries: Map::with_hasher(hasher),
             released: ReleaseMarks::default(),
+            tally: Tally::default(),
             store_tracker: None,
             yielded_at: None,
         }
@@ -95,24 +104,45 @@ impl<HeldOutput> RecordTable<HeldOutput> {
 
     pub(super) fn get_mut(&mut self, key: CallId) -> Option<&mut RecordEntry<HeldOutput>> {
         self.touch(key);
-        self.entries.get_mut(&key)
+        let entry = self.entries.get_mut(&key)?;
+        self.tally.on_change(key, entry);
+        Some(entry)
     }
 
     /// Returns the entry, creating an empty one if necessary.
     pub(super) fn entry(&mut self, key: CallId, now: Instant) -> &mut RecordEntry<HeldOutput> {
         self.touch(key);
-        self.entries
-            .get_or_insert_with(key, || RecordEntry::new(now))
+        let len = self.entries.len();
+        let entry = self.entries.get_or_insert_with(key, || {
+            self.tally.on_insert(key, len);
+            RecordEntry::new(now)
+        });
+        self.tally.on_change(key, entry);
+        entry
     }
 
     pub(super) fn insert(&mut self, key: CallId, entry: RecordEntry<HeldOutput>) {
         self.touch(key);
-        self.entries.insert(key, entry);
+        self.tally.on_insert(key, self.entries.len());
+        if let Some(mut replaced) = self.entries.insert(key, entry) {
+            self.tally.on_change(key, &mut replaced);
+        }
     }
 
     pub(super) fn remove(&mut self, key: CallId) {
         self.touch(key);
-        self.entries.remove(&key);
+        if let Some(mut removed) = self.entries.remove(&key) {
+            self.tally.on_change(key, &mut removed);
+        }
+    }
+
+    /// See [`crate::Cluster::count_gauges`].
+    pub(super) fn count_gauges(
+        &mut self,
+        cx: &ClusterContext<HeldOutput>,
+        budget: usize,
+    ) -> Option<Gauges> {
+        self.tally.count(&mut self.entries, cx, budget)
     }
 
     pub(super) fn role(&self, key: CallId) -> Option<&Role<HeldOutput>> {

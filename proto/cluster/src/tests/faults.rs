@@ -223,7 +223,7 @@ impl World {
     /// Publishes every node's load in its metadata.
     pub(super) fn publish_loads(&mut self) {
         let load = |node: &Node| {
-            let owned = node.cluster.as_ref()?.records().gauges_in(0, 1).0.owned;
+            let owned = node.cluster.as_ref()?.records().recount().owned;
             Some((node.member.node, u32::try_from(owned).ok()?))
         };
         let loads: BTreeMap<NodeId, u32> = self.nodes.iter().filter_map(load).collect();

@@ -35,7 +35,7 @@ fn rule_16_a_draining_owner_hands_over() {
         assert_soon(&mut world, 3_000, |world| {
             !world.replicas(KEY).contains(&0) && world.is_settled(KEY)
         });
-        assert_eq!(world.cluster(0).records().gauges_in(0, 1).0.owned, 0);
+        assert_eq!(world.cluster(0).records().recount().owned, 0);
         assert_safe(&world);
     }
 }
@@ -430,6 +430,6 @@ fn rule_16_slow_successor_keeps_the_call() {
     world.drain_node(0, true);
     world.run_for(MS * 10_000);
     assert_eq!(world.cluster(0).cx.stats.claimed, 0);
-    assert_eq!(world.cluster(0).records().gauges_in(0, 1).0.owned, 0);
+    assert_eq!(world.cluster(0).records().recount().owned, 0);
     assert_safe(&world);
 }

@@ -20,7 +20,7 @@ fn settled(nodes: usize, copies: usize) -> (World, usize) {
 }
 
 fn uncovered(world: &mut World, nth: usize) -> u64 {
-    world.cluster(nth).records().gauges_in(0, 1).0.uncovered
+    world.cluster(nth).records().recount().uncovered
 }
 
 /// The only replica pauses, resumes, and then outlives the owner.
@@ -34,7 +34,7 @@ fn call_is_uncovered_without_a_present_replica() {
     for (within, count) in [(500, 1), (2_000, 0)] {
         assert_soon(&mut world, within, |world| {
             let cluster = world.nodes[0].cluster.as_ref();
-            cluster.is_some_and(|cluster| cluster.records().gauges_in(0, 1).0.uncovered == count)
+            cluster.is_some_and(|cluster| cluster.records().recount().uncovered == count)
         });
     }
 
@@ -61,6 +61,24 @@ fn a_call_in_set_up_is_not_uncovered() {
     };
     let cluster = world.cluster(0);
     cluster.owned_mut(other).register(Instant::START);
-    let gauges = cluster.records().gauges_in(0, 1).0;
+    let gauges = cluster.records().recount();
     assert_eq!((gauges.owned, gauges.in_setup, gauges.uncovered), (2, 1, 0));
+}
+
+#[test]
+fn count_visits_only_the_records_that_have_changed() {
+    let (mut world, _) = settled(2, 2);
+    let cluster = world.cluster(0);
+    let key = |nonce| CallId { nonce, ..KEY };
+    for index in 1..=5_000 {
+        let call = key(KEY.nonce + index * 16);
+        cluster.owned_mut(call).register(Instant::START);
+    }
+
+    assert_eq!(cluster.count_gauges(10), None);
+    assert_eq!(cluster.count_gauges(usize::MAX).unwrap().owned, 5_001);
+
+    let call = key(KEY.nonce + 16 * 5_001);
+    cluster.owned_mut(call).register(Instant::START);
+    assert_eq!(cluster.count_gauges(10).unwrap().owned, 5_002);
 }

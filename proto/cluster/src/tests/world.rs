@@ -19,6 +19,10 @@ use crate::view::{MemberInfo, MemberState, Metadata, View};
 use crate::wire::{self, Ending, RelayPayload};
 use crate::{Cluster, Sabotage};
 
+/// The number of events from one check of the gauges to the next.
+const GAUGE_CHECK_INTERVAL: u64 = 7;
+/// Recounting a larger table that often would dominate its test.
+const GAUGE_CHECK_RECORDS_MAX: usize = 100;
 pub(super) const MS: Duration = Duration::from_millis(1);
 
 /// A step that ends its call has this bit.
@@ -355,6 +359,15 @@ impl World {
             self.execute(nth, effect);
         }
         self.count_suspicions(nth);
+
+        // The gauges that are kept between counts are exact under every fault.
+        if self.events.is_multiple_of(GAUGE_CHECK_INTERVAL)
+            && let Some(cluster) = &mut self.nodes[nth].cluster
+            && cluster.records.len() <= GAUGE_CHECK_RECORDS_MAX
+        {
+            let expected = cluster.records().recount();
+            assert_eq!(cluster.count_gauges(usize::MAX), Some(expected));
+        }
     }
 
     fn execute(&mut self, nth: usize, effect: Effect<TestOutput>) {

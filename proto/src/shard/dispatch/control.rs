@@ -14,10 +14,9 @@ use callring_sip::method::Method;
 
 use super::Shard;
 use crate::io::{ControlRequest, ControlResponse, Coverage};
-use crate::shard::calls::final_tasks;
 use crate::shard::common::{GatedOutput, Trigger, key_of_user, position_key};
 use crate::shard::context::NO_REPLY;
-use crate::shard::inspect::{self, Inspector, ScanResult};
+use crate::shard::inspect::{self, Components, Inspector, ScanResult};
 use crate::shard::originate;
 use crate::shard::pending_requests::PendingOp;
 
@@ -169,25 +168,18 @@ impl Shard {
 
     /// Advances the running scans, and responds to those that have finished.
     pub(super) fn advance_scans(&mut self, now: Instant) {
-        let cx = &self.cx;
-        let calls = &self.calls;
-        for found in self.scans.advance(&Inspector { cx, calls }, now) {
+        for found in self.scans.advance(&mut self.cx, &self.calls, now) {
             match found {
                 ScanResult::Totals(requesters, totals) => {
-                    let connections = self.connections.remaining();
-                    let mut summary = inspect::summary(
-                        &self.cx,
-                        &self.duties,
-                        &self.cdrs,
-                        &totals,
-                        connections,
-                        now,
-                    );
-                    summary.outcomes.tasks_retrying = final_tasks::retrying(&self.calls);
-                    summary.outcomes.final_tasks_uncovered =
-                        final_tasks::uncovered(&self.calls, &self.cx).count() as u64;
-                    summary.subscriptions = self.subscriptions.len() as u64;
-                    summary.missing_registrations = self.registrar.spares.missing(&self.cx.peers);
+                    let components = Components {
+                        calls: &self.calls,
+                        cdrs: &self.cdrs,
+                        duties: &self.duties,
+                        connections_left: self.connections.remaining(),
+                        subscriptions: self.subscriptions.len(),
+                        missing_registrations: self.registrar.spares.missing(&self.cx.peers),
+                    };
+                    let summary = inspect::summary(&self.cx, components, &totals, now);
 
                     for id in requesters {
                         let response = ControlResponse::Summary(Box::new(summary.clone()));

@@ -6,4 +6,4 @@ mod summary;
 
 pub(crate) use self::calls::Inspector;
 pub(crate) use self::scan::{ScanResult, Scans};
-pub(crate) use self::summary::summary;
+pub(crate) use self::summary::{Components, summary};

@@ -1,7 +1,8 @@
 //! Incremental scans over all calls or registered users, for statistics and listings.
 //!
 //! A scan visits the hash ring one segment at a time. It pauses after each batch, so a shard with a
-//! million calls keeps serving SIP. Totals are cached in proportion to their cost.
+//! million calls keeps serving SIP. The totals visit only the calls that are not hibernated and the
+//! records that have changed, and are cached in proportion to their cost.
 
 use std::collections::VecDeque;
 
@@ -14,11 +15,13 @@ use super::calls::Inspector;
 use crate::io::{
     CallFilter, CallSummary, ControlResponse, SEARCH_TIMEOUT, UserFilter, UserSummary,
 };
+use crate::shard::calls::CallTable;
 use crate::shard::common::is_user;
+use crate::shard::context::ShardContext;
 use crate::shard::registrar;
 use crate::shard::subscriptions::{self, is_subscription};
 
-/// The calls counted per batch, rounded up to the end of a ring segment.
+/// The records or calls counted per batch. Calls are rounded up to the end of a ring segment.
 const COUNT_BATCH: usize = 4_096;
 /// Totals are cached for this multiple of the time that the count took, so constant polling costs
 /// at most a fifth of a shard's time. A few thousand calls fit in one batch and are never cached.
@@ -190,7 +193,12 @@ impl Scans {
     }
 
     /// Runs one batch of each kind of scan. Returns the scans that have finished.
-    pub(crate) fn advance(&mut self, inspector: &Inspector<'_>, now: Instant) -> Vec<ScanResult> {
+    pub(crate) fn advance(
+        &mut self,
+        cx: &mut ShardContext,
+        calls: &CallTable,
+        now: Instant,
+    ) -> Vec<ScanResult> {
         let mut found = Vec::new();
         if self.count.is_none() && !self.waiting_for_count.is_empty() {
             let requesters = std::mem::take(&mut self.waiting_for_count);
@@ -203,7 +211,7 @@ impl Scans {
         }
 
         if let Some(mut count) = self.count.take() {
-            if count.advance(inspector) {
+            if count.advance(cx, calls) {
                 let until = now + now.since(count.since) * CACHE_FACTOR;
                 self.cached = Some((count.totals, until));
                 found.push(ScanResult::Totals(count.requesters, count.totals));
@@ -212,6 +220,7 @@ impl Scans {
             }
         }
 
+        let inspector = &Inspector { cx, calls };
         if let Some((id, lines)) = advance_first(&mut self.calls, inspector, now) {
             found.push(ScanResult::Listing(id, ControlResponse::Calls(lines)));
         }
@@ -252,17 +261,11 @@ impl TotalsScan {
     }
 
     /// Counts one batch. Returns whether the count is complete.
-    fn advance(&mut self, inspector: &Inspector<'_>) -> bool {
+    fn advance(&mut self, cx: &mut ShardContext, calls: &CallTable) -> bool {
         let mut counted = 0;
         while self.next_segment < RING_SEGMENTS && counted < COUNT_BATCH {
-            let (gauges, visited) = inspector
-                .cx
-                .cluster
-                .records()
-                .gauges_in(self.next_segment, RING_SEGMENTS);
-            self.totals.gauges.add(gauges);
-            counted = counted.saturating_add(visited);
-            for call in inspector.calls.active_in(self.next_segment) {
+            for call in calls.active_in(self.next_segment) {
+                counted += 1;
                 self.totals.transactions += call.sip.transactions() as u64;
                 let legs = call
                     .sip
@@ -272,7 +275,14 @@ impl TotalsScan {
             }
             self.next_segment += 1;
         }
-        self.next_segment == RING_SEGMENTS
+
+        if self.next_segment == RING_SEGMENTS
+            && let Some(gauges) = cx.cluster.count_gauges(COUNT_BATCH)
+        {
+            self.totals.gauges = gauges;
+            return true;
+        }
+        false
     }
 }
 

@@ -6,21 +6,37 @@ use callring_base::time::{Instant, millis};
 use callring_sip::resolve::Target;
 
 use super::scan::Totals;
-use crate::io::{OutcomeSummary, PeerSummary, Summary};
+use crate::io::{MissingRegistration, OutcomeSummary, PeerSummary, Summary};
+use crate::shard::calls::{CallTable, final_tasks};
 use crate::shard::cdr_queue::CdrQueue;
 use crate::shard::common::histogram;
 use crate::shard::context::ShardContext;
 use crate::shard::duties::Duties;
 
-/// Returns a shard's statistics, given the `connections` that a drain still waits for.
+/// What the statistics need of a shard's components.
+pub(crate) struct Components<'a> {
+    pub(crate) calls: &'a CallTable,
+    pub(crate) cdrs: &'a CdrQueue,
+    pub(crate) duties: &'a Duties,
+    /// The connections that a drain still waits for.
+    pub(crate) connections_left: usize,
+    pub(crate) subscriptions: usize,
+    pub(crate) missing_registrations: Vec<MissingRegistration>,
+}
+
+/// Returns a shard's statistics.
 pub(crate) fn summary(
     cx: &ShardContext,
-    duties: &Duties,
-    cdrs: &CdrQueue,
+    components: Components<'_>,
     totals: &Totals,
-    connections: usize,
     now: Instant,
 ) -> Summary {
+    let Components {
+        calls,
+        cdrs,
+        duties,
+        ..
+    } = components;
     let gauges = totals.gauges;
     let stats = cx.cluster.stats();
 
@@ -38,14 +54,14 @@ pub(crate) fn summary(
         in_minority: u64::from(cx.cluster.connectivity().is_in_minority()),
         held: gauges.held,
         transactions: totals.transactions,
-        connections_left: u64::try_from(connections).unwrap_or(u64::MAX),
+        connections_left: components.connections_left as u64,
         invite_reservations: cx.cluster.setup().reservation_count(),
         registrations: gauges.names,
         registrations_uncovered: gauges.names_uncovered,
         shared_records: gauges.shared,
         shared_uncovered: gauges.shared_uncovered,
-        subscriptions: 0,
-        missing_registrations: Vec::new(),
+        subscriptions: components.subscriptions as u64,
+        missing_registrations: components.missing_registrations,
         has_successors: cx.cluster.connectivity().has_successors(),
         names_merged_total: stats.names_merged,
         users_hash: cx.auth.users.as_ref().map(|users| users.fingerprint()),
@@ -73,8 +89,8 @@ pub(crate) fn summary(
             requests_rejected: cx.stats.rejected_requests.list(),
             redials: cx.stats.redials.list(),
             cdr_sinks: cdrs.summaries(cx),
-            tasks_retrying: 0,
-            final_tasks_uncovered: 0,
+            tasks_retrying: final_tasks::retrying(calls),
+            final_tasks_uncovered: final_tasks::uncovered(calls, cx).count() as u64,
         },
         auth: cx.stats.auth.list(),
         flows: cx.stats.flows(totals.unreachable),
