@@ -57,6 +57,16 @@ impl Inspector<'_> {
         end.is_some_and(|end| age_ms.saturating_sub(end.at_ms) > millis(T1_X64))
     }
 
+    /// Returns false if `text` is in none of the URIs and names that a listing shows of a call.
+    pub(crate) fn may_contain(&self, key: CallId, text: &str) -> bool {
+        match self.cx.cluster.records().get(key) {
+            // An active call may have changed since its record was written.
+            Some((_, true)) if self.calls.get(key).is_some() => true,
+            Some((record, _)) => stored::may_contain(&record.state, text),
+            None => false,
+        }
+    }
+
     /// Returns a call's entry for a listing.
     pub(crate) fn summary(&self, key: CallId, now: Instant) -> Option<CallSummary> {
         let (record, owned) = self.cx.cluster.records().get(key)?;

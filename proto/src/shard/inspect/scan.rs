@@ -71,6 +71,14 @@ impl ScanFilter for CallFilter {
     }
 
     fn read(&self, inspector: &Inspector<'_>, key: CallId, now: Instant) -> Option<CallSummary> {
+        let text = [&self.to, &self.from, &self.peer]
+            .into_iter()
+            .flatten()
+            .next();
+        if text.is_some_and(|text| !inspector.may_contain(key, text)) {
+            return None;
+        }
+
         // The call has ended, and is remembered only because an unreachable member may still run
         // it.
         if inspector.cx.cluster.owned(key).is_kept_for_absent(now) {

@@ -215,6 +215,18 @@ pub(crate) fn read_snapshot(state: &[u8]) -> Result<CallSnapshot, LayoutError> {
     }
 }
 
+/// Returns false if `text` is in no URI or name of a record's state. These are stored verbatim, so
+/// a search need not decode the states that lack it.
+pub(crate) fn may_contain(state: &[u8], text: &str) -> bool {
+    let contains = |bytes: &[u8]| memchr::memmem::find(bytes, text.as_bytes()).is_some();
+    match strip_envelope(state).map(<[u8]>::split_first) {
+        Ok(Some((&COMPRESSED_VERSION, packed))) => {
+            compress::decompress(packed).is_some_and(|body| contains(&body))
+        }
+        _ => contains(state),
+    }
+}
+
 fn read_uncompressed(body: &[u8]) -> Result<CallSnapshot, ExtensionError> {
     let (state, mut suffix) = Suffix::split::<StateV2>(body)?;
     let mut snapshot = state.into_snapshot();
@@ -249,6 +261,19 @@ mod tests {
 
     const STATE: &[u8] = include_bytes!("../../../tests/golden/v2/call-state.bin");
     const SECTIONS: &[u8] = include_bytes!("../../../tests/golden/46a28dd8/call-sections.bin");
+
+    #[test]
+    fn search_rules_out_a_state_without_decoding_it() {
+        let snapshot = read_snapshot(STATE).unwrap();
+        let compressed = compress::compress(COMPRESSED_VERSION, &plain_state(STATE)[1..]);
+        for state in [STATE, &compressed] {
+            for dialog in snapshot.sip.dialogs() {
+                assert!(may_contain(state, &dialog.local_uri));
+                assert!(may_contain(state, &dialog.remote_uri));
+            }
+            assert!(!may_contain(state, "+49301234567"));
+        }
+    }
 
     #[test]
     fn golden_sections_are_read_unless_they_are_damaged() {

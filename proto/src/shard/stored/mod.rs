@@ -10,4 +10,4 @@ mod compress;
 mod tasks;
 
 pub use self::call::plain_state;
-pub(crate) use self::call::{StateError, decode_call, encode_call, read_snapshot};
+pub(crate) use self::call::{StateError, decode_call, encode_call, may_contain, read_snapshot};
