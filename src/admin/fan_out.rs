@@ -65,6 +65,8 @@ pub(super) enum MemberQuery {
     Calls(CallFilter),
     /// The details of one call, if the member owns it or holds a replica.
     Call(CallId),
+    /// The states of those of the calls that the member owns and that run this application.
+    AppStates { app: String, keys: Vec<CallId> },
     /// The effective settings, without secrets.
     Settings,
     /// The TCP, TLS and WebSocket connections.
@@ -146,6 +148,7 @@ pub(super) enum MemberReply {
     Summary(Box<NodeSummary>),
     Calls(Vec<CallSummary>),
     Call(Option<Box<CallDetail>>),
+    AppStates(Vec<(CallId, String)>),
     Settings(Vec<Setting>),
     Flows(Vec<Flow>),
     Users(Vec<UserSummary>),
@@ -370,6 +373,12 @@ impl FanOut {
                 self.shard_lists(request, pick, MemberReply::Users).await
             }
             MemberQuery::Call(key) => self.local_call(key).await,
+            MemberQuery::AppStates { app, keys } => {
+                let request = ControlRequest::AppStates { app, keys };
+                let pick = content_of!(ControlResponse::AppStates);
+                self.shard_lists(request, pick, MemberReply::AppStates)
+                    .await
+            }
             MemberQuery::LastOwnerChange => self.last_owner_change().await,
             MemberQuery::Sources(limit) => {
                 let request = ControlRequest::Sources(limit);

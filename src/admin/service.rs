@@ -450,8 +450,46 @@ impl AdminHandler {
         key: CallId,
         failed: &[String],
     ) -> Result<CallResponse, Vec<String>> {
-        let replies = self.fan_out.query_except(MemberQuery::Call(key), failed);
-        let (replies, mut streams) = tokio::join!(replies, self.fan_out.streams());
+        let (found, mut streams) =
+            tokio::join!(self.find_record(key, failed), self.fan_out.streams());
+        let mut found = found?;
+        found.call.streams = streams.remove(&key).unwrap_or_default();
+        Ok(found)
+    }
+
+    /// Returns the states of those calls of an application that have exactly one responding owner.
+    /// The `skipped` members are not queried, and those that do not reply are added to them.
+    pub(crate) async fn app_states(
+        &self,
+        app: &str,
+        keys: Vec<CallId>,
+        skipped: &mut Vec<String>,
+    ) -> BTreeMap<CallId, String> {
+        let app = app.to_owned();
+        let query = MemberQuery::AppStates { app, keys };
+        let replies = self.fan_out.query_except(query, skipped).await;
+        let replies = replies.select(content_of!(MemberReply::AppStates));
+        *skipped = replies.unreachable;
+
+        let mut states = BTreeMap::new();
+        let mut contested = Vec::new();
+        for (key, state) in replies.by_node.into_values().flatten() {
+            if states.insert(key, state).is_some() {
+                contested.push(key);
+            }
+        }
+        states.retain(|key, _| !contested.contains(key));
+        states
+    }
+
+    /// Like [`Self::find_call`], but without the call's audio streams.
+    pub(crate) async fn find_record(
+        &self,
+        key: CallId,
+        failed: &[String],
+    ) -> Result<CallResponse, Vec<String>> {
+        let query = MemberQuery::Call(key);
+        let replies = self.fan_out.query_except(query, failed).await;
         // Members that have no record of the call are left out.
         let details = replies
             .select(content_of!(MemberReply::Call))
@@ -497,7 +535,7 @@ impl AdminHandler {
         Ok(CallResponse {
             timers,
             tasks,
-            call: call_row(&view, &latest.summary, streams.remove(&key)),
+            call: call_row(&view, &latest.summary, None),
             degraded: latest.summary.degraded,
             user: latest.user,
             dialogs: latest.legs,

@@ -18,9 +18,14 @@ use crate::admin::api::CallsResponse;
 
 /// Returns the calls of an application, newest first. Fails if the list may be incomplete, because
 /// unreachable members may have the only copies of some calls.
-pub(super) async fn calls_of(api: &Api, app: &str) -> Result<CallsResponse, String> {
+pub(super) async fn calls_of(
+    api: &Api,
+    app: &str,
+    older_s: Option<u64>,
+) -> Result<CallsResponse, String> {
     let filter = CallFilter {
         limit: usize::MAX,
+        older_s,
         ..CallFilter::default()
     };
     let found = api
@@ -39,7 +44,7 @@ pub(super) async fn get(
     Extension(client): Extension<ApiClient>,
 ) -> Result<Response, HttpError> {
     let app = client.allowed_app(&api.apps, None, Right::Read)?;
-    let found = match calls_of(&api, app.config.settings.name).await {
+    let found = match calls_of(&api, app.config.settings.name, None).await {
         Ok(found) => found,
         Err(reason) => return Ok(retry_later(StatusCode::SERVICE_UNAVAILABLE, reason)),
     };

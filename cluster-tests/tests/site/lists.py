@@ -15,6 +15,7 @@ from twilio_app import ACCOUNT, KEY, Application
 
 REST = f"/2010-04-01/Accounts/{ACCOUNT}"
 CALLS = 3
+MANY_CALLS = 20
 
 
 def get(node: Node, path: str) -> Any:
@@ -117,4 +118,28 @@ async def cut_off(site: Site) -> None:
         assert await asyncio.to_thread(get, host, path) is None
 
 
-SCENES = {"lists-kill": kill, "lists-cut-off": cut_off}
+async def many(site: Site) -> None:
+    """There are so many calls that their states are fetched in batches."""
+    app = await Application(site).open()
+    answered = '<Play digits="w"/><Pause length="600"/>'
+    for _ in range(MANY_CALLS):
+        await app.call(answered)
+    expected = sorted(received.form["CallSid"] for received in app.sent("/voice"))
+    assert len(expected) == MANY_CALLS
+
+    async def has_each_once(node: Node) -> bool:
+        sids: list[str] = []
+        path = f"{REST}/Calls.json?Status=in-progress&PageSize=7"
+        while path and (page := await asyncio.to_thread(get, node, path)):
+            sids += [call["sid"] for call in page["calls"]]
+            path = page["next_page_uri"]
+        return sorted(sids) == expected
+
+    first, second, _ = site.nodes
+    await until("the pages have each call once", partial(has_each_once, second))
+    await until("all calls have replicas", partial(first.command, "safe-to-stop"))
+    first.kill()
+    await until("they also do after a kill", partial(has_each_once, second))
+
+
+SCENES = {"lists-kill": kill, "lists-cut-off": cut_off, "lists-many": many}

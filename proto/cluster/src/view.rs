@@ -197,6 +197,12 @@ impl Default for Metadata {
 }
 
 impl Metadata {
+    /// Returns whether the member runs a release before 0.2.0.
+    #[must_use]
+    pub fn is_release_0_1(&self) -> bool {
+        self.version.starts_with("0.1.")
+    }
+
     /// Returns the placeholder for a node whose metadata has never arrived. It is not on the ring.
     #[must_use]
     pub fn unknown() -> Self {

@@ -64,6 +64,17 @@ pub enum ControlRequest {
     /// Returns the [`Outage`] of this member, and pings it.
     #[doc(hidden)]
     Outage(NodeId),
+    /// Returns the described states of those of the calls that the shard owns.
+    #[doc(hidden)]
+    AppStates {
+        /// Calls of any other application are left out.
+        app: String,
+        /// The calls.
+        keys: Vec<CallId>,
+    },
+    /// Checks that the shard responds.
+    #[doc(hidden)]
+    Ping,
 }
 
 /// What decides whether a list that was collected from the members is complete.
@@ -175,6 +186,12 @@ pub enum ControlResponse {
     /// For [`ControlRequest::Outage`]. It is `None` unless the member is unreachable.
     #[doc(hidden)]
     Outage(Option<Outage>),
+    /// For [`ControlRequest::AppStates`].
+    #[doc(hidden)]
+    AppStates(Vec<(CallId, String)>),
+    /// For [`ControlRequest::Ping`].
+    #[doc(hidden)]
+    Pong,
 }
 
 /// The state of a call, as `callring calls` shows it.

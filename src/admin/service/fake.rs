@@ -156,6 +156,12 @@ fn shard(name: &str, request: &ControlRequest) -> ControlResponse {
         }),
         ControlRequest::Coverage(_) => ControlResponse::Coverage(Coverage::default()),
         ControlRequest::Sources(_) => ControlResponse::Sources(Default::default()),
+        ControlRequest::AppStates { keys, .. } => {
+            let owned = [key(1), key(if name == "a" { 2 } else { 3 })];
+            let owned = owned.into_iter().filter(|key| keys.contains(key));
+            ControlResponse::AppStates(owned.map(|key| (key, name.to_owned())).collect())
+        }
+        ControlRequest::Ping => ControlResponse::Pong,
         ControlRequest::Outage(_) => ControlResponse::Outage(None),
         ControlRequest::Ban { seconds, .. } => ControlResponse::Banned(*seconds > 0),
         ControlRequest::OriginateOnce { .. } => {

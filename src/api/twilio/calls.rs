@@ -10,6 +10,7 @@
 //! A leg may end during a request, so fetches and lists consult both sources. An update is sent to
 //! the call as a signal, which the call queues and applies later.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::http::StatusCode;
@@ -46,8 +47,12 @@ const RUNNING_STATUSES: [&str; 3] = ["queued", "ringing", "in-progress"];
 const RINGING_MAX_S: u64 = 3_600;
 /// The longest assumed time from a leg's creation to its end, for a filter by `EndTime`.
 pub(super) const DURATION_MAX_S: u64 = 2 * 86_400;
-/// The number of calls that one request queries from the cluster at a time.
+/// The largest assumed difference between the clocks of two members.
+const CLOCK_SKEW_MAX_S: u64 = 60;
+/// The number of calls that one request queries singly from the cluster at a time.
 const CONCURRENT_QUERIES: usize = 16;
+/// The number of calls whose states are fetched from their owners in one query.
+const STATES_PER_QUERY: usize = 64;
 /// For how long the response to an update waits until the call has applied it.
 const UPDATE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The pause between two queries, while a request waits for a call to change.
@@ -108,6 +113,16 @@ impl FoundLeg {
             active: None,
         }
     }
+
+    /// Returns the key of the call that may contain a running leg which this one has dialled.
+    fn key_of_dialled_legs(&self) -> String {
+        match &self.active {
+            Some(leg) => leg.call.key().to_owned(),
+            // A dialled leg outlives its parent if the REST API has redirected it. The digits of a
+            // first leg's SID are the key of its call.
+            None => sid_digits(self.resource["sid"].as_str().unwrap_or_default()).to_owned(),
+        }
+    }
 }
 
 /// A leg that has not ended, and can therefore receive updates.
@@ -151,7 +166,7 @@ impl AccountRequest<'_> {
         let id = key.parse().map_err(|_| self.not_found())?;
 
         let skipped = self.unreachable_members();
-        let found = match self.api.call_finder.find_call(id, &skipped).await {
+        let found = match self.api.call_finder.find_record(id, &skipped).await {
             Ok(found) if found.call.app == self.app.config.settings.name => found,
             Ok(_) => return Ok(None),
             Err(unreachable) => {
@@ -176,19 +191,61 @@ impl AccountRequest<'_> {
         *locked(&self.unreachable) = unreachable;
     }
 
+    /// Passes each of the calls with these keys that still exists to `visit`.
+    async fn visit_calls(
+        &self,
+        keys: &[String],
+        visit: &mut (dyn FnMut(CallState) + Send),
+    ) -> Result<(), TwilioError> {
+        let app = self.app.config.settings.name;
+        let account_sid = &self.settings().account_sid;
+        let mut skipped = self.unreachable_members();
+
+        for batch in keys.chunks(STATES_PER_QUERY) {
+            let mut states = BTreeMap::new();
+            if batch.len() > CONCURRENT_QUERIES {
+                let ids = batch.iter().filter_map(|key| key.parse().ok()).collect();
+                let finder = &self.api.call_finder;
+                states = finder.app_states(app, ids, &mut skipped).await;
+            }
+
+            let mut missing = Vec::new();
+            for key in batch {
+                match key.parse().ok().and_then(|id| states.remove(&id)) {
+                    None => missing.push(key.clone()),
+                    Some(state) => {
+                        if let Some(call) = LiveCall::from_snapshot(account_sid, key, &state) {
+                            visit(call.state);
+                        }
+                    }
+                }
+            }
+
+            // A single query also finds a call that is changing owners, or whose owner runs 0.1.2.
+            let queries =
+                stream::iter(missing).map(|key| async move { self.query_call(&key).await });
+            let found: Vec<_> = queries.buffered(CONCURRENT_QUERIES).try_collect().await?;
+            for call in found.into_iter().flatten() {
+                visit(call.state);
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the calls with these keys that still exist.
     pub(super) async fn query_calls(
         &self,
         keys: Vec<String>,
     ) -> Result<Vec<CallState>, TwilioError> {
-        let queries = stream::iter(keys).map(|key| async move { self.query_call(&key).await });
-        let found: Vec<_> = queries.buffered(CONCURRENT_QUERIES).try_collect().await?;
-        Ok(found.into_iter().flatten().map(|call| call.state).collect())
+        let mut calls = Vec::new();
+        self.visit_calls(&keys, &mut |call| calls.push(call))
+            .await?;
+        Ok(calls)
     }
 
-    /// Returns the keys of the application's calls.
-    pub(super) async fn call_keys(&self) -> Result<Vec<String>, TwilioError> {
-        let found = calls_of(self.api, self.app.config.settings.name)
+    /// Returns the keys of the application's calls, or of those that are at least `older_s` old.
+    pub(super) async fn call_keys(&self, older_s: Option<u64>) -> Result<Vec<String>, TwilioError> {
+        let found = calls_of(self.api, self.app.config.settings.name, older_s)
             .await
             .map_err(TwilioError::unavailable)?;
         self.skip_from_now_on(found.unreachable);
@@ -206,7 +263,7 @@ impl AccountRequest<'_> {
 
         // The SID of a late leg has its number, but only a part of its call's key.
         if let Some(number) = late_leg_number(sid) {
-            let keys = self.call_keys().await?;
+            let keys = self.call_keys(None).await?;
             if let Some(key) = keys.iter().find(|key| call_sid(key, number) == sid) {
                 return Ok(self.query_call(key).await?.map(|call| (call, number)));
             }
@@ -346,53 +403,49 @@ impl AccountRequest<'_> {
         let start = DateFilter::read(&self.form, "StartTime")?;
         let end = DateFilter::read(&self.form, "EndTime")?;
 
-        let selects = |leg: &Value| {
-            let started = Some(&leg["start_time"]).filter(|date| !date.is_null());
-            self.matches_filters(leg, &FILTERS)
-                && start.allows(started.unwrap_or(&leg["date_created"]))
-                && end.allows(&leg["end_time"])
-        };
+        let mut filter = self.filter_by(&FILTERS);
+        start.apply("start_time", &mut filter);
+        end.apply("end_time", &mut filter);
         let mut selection = Selection {
             earliest: (start.earliest().saturating_sub(RINGING_MAX_S))
                 .max(end.earliest().saturating_sub(DURATION_MAX_S)),
             latest: start.latest().min(end.latest()),
-            selects: &selects,
+            filter,
         };
 
-        let states = match self.form.get("ParentCallSid") {
-            None => self.query_calls(self.call_keys().await?).await?,
+        let page = self.page()?;
+        let keys = match self.form.get("ParentCallSid") {
+            None => {
+                // A call that has begun after the page's start has no leg on the page.
+                let age_s = wall().as_secs().checked_sub(page.start(&selection).time());
+                let older_s = age_s.and_then(|age_s| age_s.checked_sub(CLOCK_SKEW_MAX_S));
+                self.call_keys(older_s).await?
+            }
             Some(parent) => {
                 let Some(parent) = none_if_not_found(self.find_leg(parent).await)? else {
-                    return self.respond_page("calls", Vec::new());
+                    return self.respond_page("calls", Vec::new()).await;
                 };
                 narrow_to_lifetime(&mut selection, &parent.resource);
-                self.calls_dialled_by(parent).await?
+                vec![parent.key_of_dialled_legs()]
             }
         };
 
-        let running = states
-            .iter()
-            .flat_map(CallState::calls)
-            .filter(selects)
-            .collect();
+        let mut running = BTreeMap::new();
+        let mut offer_legs = |call: CallState| {
+            for leg in call.calls() {
+                if selection.filter.allows(&leg) {
+                    page.offer(&mut running, leg);
+                }
+            }
+        };
+        self.visit_calls(&keys, &mut offer_legs).await?;
 
         let stored = match self.form.get("Status") {
             Some(status) if RUNNING_STATUSES.contains(&status) => Listing::default(),
             _ => self.list_stored(Kind::Call, &selection).await?,
         };
-        self.respond_merged("calls", running, stored)
-    }
-
-    /// Returns the live calls that may contain a leg which `parent` has dialled.
-    async fn calls_dialled_by(&self, parent: FoundLeg) -> Result<Vec<CallState>, TwilioError> {
-        if let Some(leg) = parent.active {
-            return Ok(vec![leg.call]);
-        }
-
-        // The parent has ended, but a leg that it has dialled outlives it if the REST API has
-        // redirected that leg. The digits of a first leg's SID are the key of its call.
-        let sid = parent.resource["sid"].as_str().unwrap_or_default();
-        self.query_calls(vec![sid_digits(sid).to_owned()]).await
+        let running = running.into_values().collect();
+        self.respond_merged("calls", running, stored).await
     }
 
     /// Sends an update to the call with this key. Returns whether its leg still exists.
@@ -512,7 +565,7 @@ impl AccountRequest<'_> {
 
 /// Limits a selection to the legs that were created between the creation and the end of `parent`,
 /// because it can dial only during that time.
-fn narrow_to_lifetime(selection: &mut Selection<'_>, parent: &Value) {
+fn narrow_to_lifetime(selection: &mut Selection, parent: &Value) {
     let time = |field| parent[field].as_str().and_then(parse_date);
     selection.earliest = selection.earliest.max(time("date_created").unwrap_or(0));
     selection.latest = selection.latest.min(time("end_time").unwrap_or(u64::MAX));

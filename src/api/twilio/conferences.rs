@@ -152,13 +152,12 @@ impl AccountRequest<'_> {
         dates::reject_others(&self.form, &["DateCreated", "DateUpdated"])?;
         let created = DateFilter::read(&self.form, "DateCreated")?;
         let updated = DateFilter::read(&self.form, "DateUpdated")?;
-        let selects = |room: &Value| {
-            let name = self.form.get("FriendlyName");
-            name.is_none_or(|name| room["friendly_name"] == name)
-                && self.matches_filters(room, &[("Status", "status")])
-                && created.allows(&room["date_created"])
-                && updated.allows(&room["date_updated"])
-        };
+        let mut filter = self.filter_by(&[("Status", "status")]);
+        if let Some(name) = self.form.get("FriendlyName") {
+            filter.require_text("friendly_name", &[name]);
+        }
+        created.apply("date_created", &mut filter);
+        updated.apply("date_updated", &mut filter);
 
         let mut rooms = self.room_parts(None).await?;
         // A room with several parts is listed once, with their total size.
@@ -176,7 +175,7 @@ impl AccountRequest<'_> {
         let mut running = Vec::new();
         for room in &rooms {
             let resource = self.room_resource(room).await?;
-            if selects(&resource) {
+            if filter.allows(&resource) {
                 running.push(resource);
             }
         }
@@ -193,14 +192,14 @@ impl AccountRequest<'_> {
                 .earliest()
                 .max(updated.earliest().saturating_sub(DURATION_MAX_S)),
             latest: created.latest().min(updated.latest()),
-            selects: &selects,
+            filter,
         };
 
         let stored = match includes_ended {
             true => self.list_stored(Kind::Conference, &selection).await?,
             false => Listing::default(),
         };
-        self.respond_merged("conferences", running, stored)
+        self.respond_merged("conferences", running, stored).await
     }
 
     /// Fetches a conference, ends it, or plays an announcement in it.

@@ -2,8 +2,8 @@
 
 use std::ops::RangeInclusive;
 
-use callring_twiml::{Form, Invalid, parse_date};
-use serde_json::Value;
+use callring_twiml::{Form, Invalid};
+use callring_webhooks::twiml::archive::Filter;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -64,12 +64,11 @@ impl DateFilter {
         self.0.as_ref().map_or(u64::MAX, |range| *range.end())
     }
 
-    /// Returns whether a resource's date passes. One that is null passes only without a filter.
-    pub(super) fn allows(&self, date: &Value) -> bool {
-        let time = date.as_str().and_then(parse_date);
-        self.0
-            .as_ref()
-            .is_none_or(|range| time.is_some_and(|time| range.contains(&time)))
+    /// Adds the allowed times to `filter`, as a condition for `field`.
+    pub(super) fn apply(&self, field: &'static str, filter: &mut Filter) {
+        if let Some(times) = &self.0 {
+            filter.require_time(field, times.clone());
+        }
     }
 }
 

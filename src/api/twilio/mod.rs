@@ -258,7 +258,7 @@ impl AccountRequest<'_> {
             }
 
             ("GET", ["IncomingPhoneNumbers"] | ["IncomingPhoneNumbers", "Local"]) => {
-                self.list_numbers()
+                self.list_numbers().await
             }
             ("GET" | "POST", ["IncomingPhoneNumbers", sid]) => self.serve_number(method, sid),
             _ => {

@@ -60,23 +60,22 @@ impl AccountRequest<'_> {
             .map(|number| number.resource(&settings.account_sid))
     }
 
-    pub(super) fn list_numbers(&self) -> RestResult {
+    pub(super) async fn list_numbers(&self) -> RestResult {
         dates::reject_others(&self.form, &[])?;
 
         // As at Twilio, a part of the number suffices.
         let part = self.form.get("PhoneNumber").unwrap_or_default();
         let part = part.replace([' ', '-', '.', '(', ')'], "");
+        let filter = self.filter_by(&[("FriendlyName", "friendly_name")]);
         let selects = |number: &Value| {
             number["phone_number"]
                 .as_str()
                 .is_some_and(|digits| digits.contains(&part))
-                && self.matches_filters(number, &[("FriendlyName", "friendly_name")])
+                && filter.allows(number)
         };
 
-        self.respond_page(
-            "incoming_phone_numbers",
-            self.numbers().filter(selects).collect(),
-        )
+        let numbers = self.numbers().filter(selects).collect();
+        self.respond_page("incoming_phone_numbers", numbers).await
     }
 
     /// Returns a number. An update succeeds only if the settings already have its values.

@@ -4,12 +4,15 @@
 //! `PageToken` holds the position at which the previous page ended, so resources that are added or
 //! deleted in between shift no others. Without a token, the earlier pages are read and skipped.
 //!
-//! A list merges the running resources, which are all in memory, with a range of the stored ones.
+//! A list merges the running resources with a range of the stored ones. Of those, only the ones on
+//! the page are built.
+
+use std::collections::BTreeMap;
 
 use axum::Json;
 use axum::response::IntoResponse as _;
 use callring_proto::base::sort::DynSort as _;
-use callring_webhooks::twiml::archive::{Kind, Listing, Position, Query};
+use callring_webhooks::twiml::archive::{Entry, Filter, Kind, Listing, Position, Query};
 use serde_json::{Value, json};
 
 use super::{AccountRequest, INVALID_PARAMETER, RestResult, TwilioError};
@@ -30,13 +33,18 @@ pub(super) struct Page {
 }
 
 /// The range of the creation times of the resources that can match, and the filter for them.
-pub(super) struct Selection<'a> {
+pub(super) struct Selection {
     /// The earliest creation time, in Unix seconds.
     pub(super) earliest: u64,
     /// The latest creation time, in Unix seconds.
     pub(super) latest: u64,
-    /// Returns whether a resource belongs in the list.
-    pub(super) selects: &'a (dyn Fn(&Value) -> bool + Sync),
+    pub(super) filter: Filter,
+}
+
+/// A resource that may be on the page.
+enum Candidate {
+    Running(Value),
+    Stored(Entry),
 }
 
 impl Page {
@@ -47,21 +55,45 @@ impl Page {
             None => self.number * self.size,
         }
     }
+
+    /// Returns the number of resources to find. The one after the page shows that another follows.
+    fn needed(&self) -> usize {
+        self.skipped() + self.size + 1
+    }
+
+    /// Returns the position after which the search for the page begins.
+    pub(super) fn start(&self, selection: &Selection) -> Position {
+        let start = Position::before(selection.latest);
+        self.after.clone().unwrap_or(start.clone()).max(start)
+    }
+
+    /// Adds a running resource to `found`, and keeps only those that the page may need.
+    pub(super) fn offer(&self, found: &mut BTreeMap<Position, Value>, resource: Value) {
+        let position = Position::of(&resource);
+        if self.after.as_ref().is_none_or(|after| position > *after) {
+            found.insert(position, resource);
+        }
+        if found.len() > self.needed() {
+            found.pop_last();
+        }
+    }
 }
 
 impl AccountRequest<'_> {
-    /// Returns whether a resource matches the request. Each filter is a parameter and the field
-    /// that must have its value, either literally or as a normalised phone number.
-    pub(super) fn matches_filters(&self, resource: &Value, filters: &[(&str, &str)]) -> bool {
-        filters.iter().all(|(name, field)| {
-            self.form.get(name).is_none_or(|wanted| {
+    /// Returns the filter for these parameters, each with the field that must have its value,
+    /// either literally or as a normalised phone number.
+    pub(super) fn filter_by(&self, parameters: &[(&str, &'static str)]) -> Filter {
+        let mut filter = Filter::default();
+        for (name, field) in parameters {
+            if let Some(wanted) = self.form.get(name) {
                 let number = self.settings().number(wanted);
-                resource[field] == wanted || number.is_some_and(|number| resource[field] == number)
-            })
-        })
+                filter.require_text(field, &[wanted, number.as_deref().unwrap_or(wanted)]);
+            }
+        }
+        filter
     }
 
-    fn page(&self) -> Result<Page, TwilioError> {
+    pub(super) fn page(&self) -> Result<Page, TwilioError> {
         let number = |name| {
             self.form
                 .get(name)
@@ -94,7 +126,7 @@ impl AccountRequest<'_> {
     pub(super) async fn list_stored(
         &self,
         kind: Kind,
-        selection: &Selection<'_>,
+        selection: &Selection,
     ) -> Result<Listing, TwilioError> {
         let page = self.page()?;
         let Some(archive) = self.archive() else {
@@ -105,38 +137,36 @@ impl AccountRequest<'_> {
             return Err(TwilioError::unavailable(reason));
         }
 
-        let start = Position::before(selection.latest);
         let query = Query {
             kind,
-            // One extra resource is read, to detect whether there is a next page.
-            count: page.skipped() + page.size + 1,
-            after: page.after.map_or(start.clone(), |after| after.max(start)),
+            count: page.needed(),
+            after: page.start(selection),
             oldest: selection.earliest,
-            selects: selection.selects,
+            filter: &selection.filter,
         };
         Ok(archive.list(&query).await?)
     }
 
     /// Responds with the requested page of a list that is complete in memory.
-    pub(super) fn respond_page(&self, name: &str, all: Vec<Value>) -> RestResult {
-        self.respond_merged(name, all, Listing::default())
+    pub(super) async fn respond_page(&self, name: &str, all: Vec<Value>) -> RestResult {
+        self.respond_merged(name, all, Listing::default()).await
     }
 
     /// Responds with the requested page of the resources that are `running` and those in `stored`.
     /// The running ones must have been read first, so that one that ends meanwhile is not missed.
-    pub(super) fn respond_merged(
+    pub(super) async fn respond_merged(
         &self,
         name: &str,
         running: Vec<Value>,
         stored: Listing,
     ) -> RestResult {
         let page = self.page()?;
-        let mut all: Vec<_> = stored
-            .resources
+        let entries = stored.entries.into_iter();
+        let entries = entries.map(|entry| (entry.position.clone(), Candidate::Stored(entry)));
+        let running = running
             .into_iter()
-            .chain(running)
-            .map(|resource| (Position::of(&resource), resource))
-            .collect();
+            .map(|resource| (Position::of(&resource), Candidate::Running(resource)));
+        let mut all = Vec::from_iter(entries.chain(running));
 
         // The storage may have been read only up to the position `until`. A running resource beyond
         // that position is left for a later page. Otherwise the next page's token would skip the
@@ -155,12 +185,10 @@ impl AccountRequest<'_> {
             true => Some(all[end - 1].0.clone()),
             false => stored.until,
         };
-        let resources: Vec<_> = all
-            .into_iter()
-            .take(end)
-            .skip(page.skipped())
-            .map(|(_, resource)| self.with_configured_fields(resource))
-            .collect();
+        let shown = all.into_iter().take(end).skip(page.skipped());
+        let resources = self
+            .resources_of(shown.map(|(_, candidate)| candidate).collect())
+            .await?;
 
         let filters = self.filter_query();
         let uri = |number: usize, after: Option<Position>| {
@@ -185,6 +213,29 @@ impl AccountRequest<'_> {
             "next_page_uri": next_after.map(|next_after| uri(page.number + 1, Some(next_after))),
         });
         Ok(Json(body).into_response())
+    }
+
+    /// Returns the resources of a page, in the order of the list.
+    async fn resources_of(&self, candidates: Vec<Candidate>) -> Result<Vec<Value>, TwilioError> {
+        let mut resources = Vec::new();
+        let mut entries = Vec::new();
+        for candidate in candidates {
+            match candidate {
+                Candidate::Running(resource) => resources.push(resource),
+                Candidate::Stored(entry) => entries.push(entry),
+            }
+        }
+        if let Some(archive) = self.archive() {
+            resources.extend(archive.resources_of(entries).await?);
+        }
+
+        let by_position = resources
+            .into_iter()
+            .map(|resource| (Position::of(&resource), resource));
+        let in_order = BTreeMap::from_iter(by_position).into_values();
+        Ok(Vec::from_iter(
+            in_order.map(|resource| self.with_configured_fields(resource)),
+        ))
     }
 
     /// Returns the request's query without the parameters that select the page, with `&` after each

@@ -75,7 +75,7 @@ impl AccountRequest<'_> {
         let Some(room) = none_if_not_found(self.find_room(sid_or_name).await)? else {
             // A conference that has ended has no participants, whereas an unknown one gets 404.
             self.find_ended(sid_or_name).await?;
-            return self.respond_page("participants", Vec::new());
+            return self.respond_page("participants", Vec::new()).await;
         };
 
         let selects = |resource: &Value| {
@@ -87,7 +87,8 @@ impl AccountRequest<'_> {
         };
         let calls = self.calls_in(&room, None).await?;
         let all = participants(&room, &calls).map(|participant| participant.resource);
-        self.respond_page("participants", all.filter(selects).collect())
+        let selected = all.filter(selects).collect();
+        self.respond_page("participants", selected).await
     }
 
     /// Waits until the new call with this key has joined the room with this name, or has ended, for

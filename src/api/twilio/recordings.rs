@@ -16,7 +16,7 @@ use callring_twiml::{
     RecordingUpdate, Update, call_sid, complete_resource, conference_sid, is_sid, leg_name,
     new_recording, parse_date, recorded_leg_numbers, recording_prefix, recording_sid,
 };
-use callring_webhooks::twiml::archive::Kind;
+use callring_webhooks::twiml::archive::{Filter, Kind};
 use callring_webhooks::twiml::room_recording_sid;
 use serde_json::{Value, json};
 use tokio::time::sleep;
@@ -103,7 +103,7 @@ impl AccountRequest<'_> {
     /// Returns the SID of the leg or the conference in progress that a recording belongs to.
     async fn owner_of(&self, sid: &str) -> Result<Option<String>, TwilioError> {
         let is_owner = |owner: &String| sid.starts_with(&recording_prefix(owner));
-        let keys = self.call_keys().await?;
+        let keys = self.call_keys(None).await?;
         for leg_number in recorded_leg_numbers(sid) {
             if let Some(owner) = keys
                 .iter()
@@ -170,16 +170,17 @@ impl AccountRequest<'_> {
     pub(super) async fn list_recordings(&self, owner: Option<&str>) -> RestResult {
         dates::reject_others(&self.form, &["DateCreated"])?;
         let created = DateFilter::read(&self.form, "DateCreated")?;
-        let selects = |recording: &Value| created.allows(&recording["date_created"]);
+        let mut filter = Filter::default();
+        created.apply("date_created", &mut filter);
 
         let Some(owner) = owner else {
             let selection = Selection {
                 earliest: created.earliest(),
                 latest: created.latest(),
-                selects: &selects,
+                filter,
             };
             let stored = self.list_stored(Kind::Recording, &selection).await?;
-            return self.respond_merged("recordings", Vec::new(), stored);
+            return self.respond_merged("recordings", Vec::new(), stored).await;
         };
 
         let mut resources = Vec::new();
@@ -192,8 +193,8 @@ impl AccountRequest<'_> {
             }
         }
 
-        resources.retain(selects);
-        self.respond_page("recordings", resources)
+        resources.retain(|recording| filter.allows(recording));
+        self.respond_page("recordings", resources).await
     }
 
     /// Fetches or deletes a recording. `owner` is the leg or the conference in its path.

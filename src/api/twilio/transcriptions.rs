@@ -3,7 +3,7 @@
 use axum::http::StatusCode;
 use axum::response::IntoResponse as _;
 use callring_twiml::transcription_sid;
-use callring_webhooks::twiml::archive::Kind;
+use callring_webhooks::twiml::archive::{Filter, Kind};
 use serde_json::Value;
 
 use super::pages::Selection;
@@ -24,16 +24,19 @@ impl AccountRequest<'_> {
             let found = self
                 .find_transcription(&transcription_sid(recording))
                 .await?;
-            return self.respond_page("transcriptions", Vec::from_iter(found));
+            return self
+                .respond_page("transcriptions", Vec::from_iter(found))
+                .await;
         }
 
         let all = Selection {
             earliest: 0,
             latest: u64::MAX,
-            selects: &|_| true,
+            filter: Filter::default(),
         };
         let stored = self.list_stored(Kind::Transcription, &all).await?;
         self.respond_merged("transcriptions", Vec::new(), stored)
+            .await
     }
 
     /// Fetches or deletes a transcription. A `name` with `.txt` after the SID selects its text.

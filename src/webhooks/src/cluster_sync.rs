@@ -159,12 +159,13 @@ impl RemoteApps {
         drop(sync.node.set(node)); // A repeated call keeps the first node.
         let node = self.started_node().await;
 
-        let mut indexers = JoinSet::new();
-        for archive in self
+        let archives = self
             .apps()
-            .filter_map(|app| app.twiml.as_ref()?.storage.clone())
-        {
-            indexers.spawn_boxed(archive.complete_index());
+            .filter_map(|app| app.twiml.as_ref()?.storage.clone());
+        let archives = Vec::from_iter(archives);
+        let mut indexers = JoinSet::new();
+        for archive in &archives {
+            indexers.spawn_boxed(archive.clone().complete_index());
         }
 
         // An application without workers or watchers is advertised once more, to withdraw them.
@@ -174,6 +175,9 @@ impl RemoteApps {
             let live = view.live().map(|member| member.id.node);
             let others: Vec<NodeId> = live.filter(|member| *member != view.me.node).collect();
             locked(&sync.outboxes).retain(|member, _| others.contains(member));
+            for archive in &archives {
+                archive.on_view(&view);
+            }
 
             for ((name, app), was_active) in self.apps.iter().zip(&mut was_active) {
                 let capacities = app.pool.local_capacities();

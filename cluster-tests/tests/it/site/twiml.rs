@@ -7,6 +7,7 @@ scenarios! {
     "twiml-rights" => update_from_the_network_dials_nothing_without_dial_to,
     "twiml-hunt-group" => callbacks_and_records_of_71_legs_survive_owner_failure,
     "lists-kill" => lists_omit_nothing_silently_after_a_kill_or_in_a_handover,
+    "lists-many" => pages_have_each_running_call_once,
 
     mod firewall {
         "lists-cut-off" => node_that_is_cut_off_reports_its_lists_as_incomplete,

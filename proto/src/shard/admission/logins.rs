@@ -223,7 +223,7 @@ impl AdmissionControl<'_> {
 
         let frame = Frame::Logins(Arc::unwrap_or_clone(report));
         for info in node.view.live() {
-            if info.id == node.me() || info.meta.version.starts_with("0.1.") {
+            if info.id == node.me() || info.meta.is_release_0_1() {
                 continue;
             }
             let address = Address {

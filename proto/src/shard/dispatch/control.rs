@@ -80,6 +80,12 @@ impl Shard {
                 let inspector = Inspector { cx, calls };
                 ControlResponse::Call(inspector.detail(key, now).map(Box::new))
             }
+            ControlRequest::AppStates { app, keys } => {
+                let cx = &self.cx;
+                let calls = &self.calls;
+                ControlResponse::AppStates(Inspector { cx, calls }.app_states(&app, keys))
+            }
+            ControlRequest::Ping => ControlResponse::Pong,
             ControlRequest::OriginateOnce { key, app, order } => {
                 match originate::encode_request(&mut self.cx, app, order) {
                     Ok(body) => {

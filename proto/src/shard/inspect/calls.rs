@@ -147,6 +147,31 @@ impl Inspector<'_> {
         version(&**app, state.as_ref())
     }
 
+    fn stored_app_state(&self, snapshot: &CallSnapshot) -> Option<String> {
+        let app = self.cx.apps.named(&snapshot.app)?;
+        let state = app.decode(snapshot.app_version, &snapshot.app_state).ok()?;
+        Some(app.describe(state.as_ref()))
+    }
+
+    /// Returns the described states of those calls that this shard owns and that run `app`.
+    pub(crate) fn app_states(&self, app: &str, keys: Vec<CallId>) -> Vec<(CallId, String)> {
+        let state_of = |key| {
+            let (record, true) = self.cx.cluster.records().get(key)? else {
+                return None;
+            };
+            if let Some(call) = self.calls.get(key) {
+                return (call.app.name() == app).then(|| call.app.describe(call.state.as_ref()));
+            }
+
+            let snapshot = stored::read_snapshot(&record.state).ok()?;
+            (snapshot.app == app).then(|| self.stored_app_state(&snapshot))?
+        };
+        let states = keys
+            .into_iter()
+            .filter_map(|key| Some((key, state_of(key)?)));
+        states.collect()
+    }
+
     pub(crate) fn detail(&self, key: CallId, now: Instant) -> Option<CallDetail> {
         let (record, owned) = self.cx.cluster.records().get(key)?;
         let summary = self.describe(key, record, owned, now)?;
@@ -173,11 +198,7 @@ impl Inspector<'_> {
             detail.user = call.user.as_deref().map(|(_, user)| user.clone());
         } else if let Ok(state) = stored::read_snapshot(&record.state) {
             detail.legs = state.sip.dialogs().map(dialog_line).collect();
-            if let Some(app) = self.cx.apps.named(&state.app)
-                && let Ok(decoded) = app.decode(state.app_version, &state.app_state)
-            {
-                detail.app_state = app.describe(decoded.as_ref());
-            }
+            detail.app_state = self.stored_app_state(&state).unwrap_or_default();
 
             let age = self.cx.cluster.records().state_age_ms(key, now);
             let remaining_ms = |(id, ms): &(_, u32)| (*id, u64::from(ms.saturating_sub(age)));

@@ -42,6 +42,8 @@ impl NodeRuntime {
             | ControlRequest::Users(_)
             | ControlRequest::Coverage(_)
             | ControlRequest::Outage(_)
+            | ControlRequest::AppStates { .. }
+            | ControlRequest::Ping
             | ControlRequest::Sources(_) => None,
         };
 
@@ -54,6 +56,8 @@ impl NodeRuntime {
             | ControlRequest::Sources(_)
             | ControlRequest::Coverage(_)
             | ControlRequest::Outage(_)
+            | ControlRequest::AppStates { .. }
+            | ControlRequest::Ping
             | ControlRequest::Ban { .. } => QUERY_TIMEOUT,
             ControlRequest::Calls(_) | ControlRequest::Users(_) => SEARCH_TIMEOUT,
         };

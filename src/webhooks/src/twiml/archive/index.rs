@@ -1,5 +1,4 @@
-//! Lists an account's resources, newest first. It needs one listing of the storage for each 1,000
-//! resources.
+//! Lists an account's resources, newest first. Only those of the requested page are built.
 //!
 //! A storage can list keys only in ascending order, and reading each resource would take one
 //! request each. The index therefore has the order and the listed fields in the keys themselves.
@@ -10,15 +9,17 @@
 //! [`Kind::fields`]. The fields are left out if the name would be too long for a file, and a list
 //! then reads the resource itself.
 
+use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::fmt::{self, Write as _};
 
 use bytes::Bytes;
 use callring_twiml::{complete_resource, date, parse_date};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::{Value, json};
 
 use super::super::storage::{KEYS_MAX, Result};
-use super::{Archive, key_of};
+use super::{Archive, CONCURRENT_REQUESTS, Filter, key_of};
 
 /// The Unix time from which `TIME` counts back.
 const TIME_MAX: u64 = 9_999_999_999;
@@ -27,9 +28,11 @@ const TIME_DIGITS: usize = 10;
 const SID_LENGTH: usize = 34;
 /// The longest name of a file, and of a segment of a key in some stores.
 const NAME_MAX: usize = 255;
-/// The most listings of one query, plus one for each 1,000 resources that it requests. It then
-/// returns what it has found.
-const LISTINGS_MAX: usize = 10;
+/// The most keys that one query examines beyond those that it requests. It then returns what it has
+/// found.
+const EXAMINED_MAX: usize = 10_000;
+/// By how much each listing of a query is longer than the one before.
+const LISTING_GROWTH: usize = 8;
 
 /// A kind of resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -124,6 +127,12 @@ impl Position {
         })
     }
 
+    /// Returns the Unix time at which the resource was created.
+    #[must_use]
+    pub fn time(&self) -> u64 {
+        self.time.0
+    }
+
     /// Returns `TIME.SID`.
     fn path(&self) -> String {
         let time = TIME_MAX - self.time.0;
@@ -144,16 +153,16 @@ pub struct Query<'a> {
     pub after: Position,
     /// The list ends at the first resource that was created before this Unix time.
     pub oldest: u64,
-    /// The list ends once it has at least this many resources.
+    /// The list ends once it has this many resources.
     pub count: usize,
-    /// Only the resources for which this returns true are listed.
-    pub selects: &'a (dyn Fn(&Value) -> bool + Sync),
+    pub filter: &'a Filter,
 }
 
 /// The result of a [`Query`].
 #[derive(Debug, Default)]
 pub struct Listing {
-    pub resources: Vec<Value>,
+    /// The entries that match, in order. [`Archive::resources_of`] returns their resources.
+    pub entries: Vec<Entry>,
     /// The last place that was examined, unless that is the end of the list.
     pub until: Option<Position>,
 }
@@ -162,15 +171,18 @@ fn is_date(field: &str) -> bool {
     field.ends_with("_time") || field.starts_with("date_")
 }
 
-/// Encodes a field with letters, digits and `-`. Any other byte is `_` and two hexadecimal digits.
-fn encode(field: &str, value: &Value) -> String {
-    let text = match value {
+/// Encodes a field for a key. A date becomes its Unix time.
+pub(super) fn encode(field: &str, value: &Value) -> String {
+    match value {
         Value::Null => String::new(),
         Value::String(text) if is_date(field) => parse_date(text).unwrap_or(0).to_string(),
-        Value::String(text) => text.clone(),
-        other => other.to_string(),
-    };
+        Value::String(text) => encode_text(text),
+        other => encode_text(&other.to_string()),
+    }
+}
 
+/// Encodes a text with letters, digits and `-`. Any other byte is `_` and two hexadecimal digits.
+pub(super) fn encode_text(text: &str) -> String {
     let mut encoded = String::new();
     for byte in text.bytes() {
         let _ = if byte.is_ascii_alphanumeric() || byte == b'-' {
@@ -204,30 +216,51 @@ fn decode(field: &str, encoded: &str) -> Option<Value> {
 }
 
 /// A key of the index.
-struct Entry {
-    position: Position,
-    /// The fields of the resource that are encoded in the key, unless they were left out.
-    indexed_fields: Option<Value>,
+#[derive(Debug)]
+pub struct Entry {
+    pub position: Position,
+    kind: Kind,
+    /// The encoded fields, separated by dots, unless they were left out.
+    fields: Option<String>,
 }
 
 impl Entry {
     /// Reads the part of a key that begins with `TIME`.
     fn parse(kind: Kind, path: &str) -> Option<Self> {
-        let mut parts = path.split('.');
+        let mut parts = path.splitn(3, '.');
         let time = parts.next()?.replace('/', "");
         let position = Position::parse(&(time + parts.next()?))?;
 
-        let mut indexed_fields = None;
-        for (field, encoded) in kind.fields().split_whitespace().zip(parts) {
-            let created =
-                || json!({"sid": position.sid, "date_created": date(position.time.0 * 1_000)});
-            indexed_fields.get_or_insert_with(created)[field] =
-                decode(field, encoded).unwrap_or_default();
-        }
+        let fields = parts.next().filter(|_| !kind.fields().is_empty());
         Some(Self {
             position,
-            indexed_fields,
+            kind,
+            fields: fields.map(str::to_owned),
         })
+    }
+
+    /// Returns the name and the encoded value of each field, unless they were left out.
+    fn encoded_fields(&self) -> Option<impl Iterator<Item = (&'static str, &str)> + Clone> {
+        // A key omits the empty fields at its end.
+        let values = self.fields.as_ref()?.split('.');
+        let names = self.kind.fields().split_ascii_whitespace();
+        Some(names.zip(values.chain(std::iter::repeat(""))))
+    }
+
+    /// Returns whether the resource matches, or `None` if the key does not show that.
+    fn matches(&self, filter: &Filter) -> Option<bool> {
+        if filter.is_empty() {
+            return Some(true);
+        }
+
+        let fields = self.encoded_fields()?;
+        Some(filter.allows_encoded(&|wanted| {
+            if wanted == "date_created" {
+                return self.position.time().to_string().into();
+            }
+            let field = fields.clone().find(|(name, _)| *name == wanted);
+            Cow::Borrowed(field.map_or("", |(_, value)| value))
+        }))
     }
 }
 
@@ -260,62 +293,86 @@ impl Archive {
             .await
     }
 
-    /// Returns the resources of these entries, except those that have been deleted.
-    async fn resources_of(&self, kind: Kind, entries: Vec<Entry>) -> Result<Vec<Value>> {
-        let mut resources = Vec::new();
-        let mut to_read = Vec::new();
-        for Entry {
-            position,
-            indexed_fields,
-        } in entries
-        {
-            let Some(mut indexed_fields) = indexed_fields else {
-                to_read.push(key_of(&position.sid, "json"));
-                continue;
-            };
-            // Indexing a JSON object with `[field]` adds each field that the key lacks, as null.
-            for field in kind.fields().split_whitespace() {
-                indexed_fields[field] = indexed_fields[field].take();
-            }
-            resources.push(complete_resource(&self.account_sid, indexed_fields));
-        }
+    /// Returns the resource of an entry, unless it has been deleted.
+    async fn resource_of(&self, entry: &Entry) -> Result<Option<Value>> {
+        let Position { time, sid } = &entry.position;
+        let Some(fields) = entry.encoded_fields() else {
+            return self.read(&key_of(sid, "json")).await;
+        };
 
-        resources.extend(self.read_all(to_read).await?);
-        Ok(resources)
+        let mut resource = json!({"sid": sid, "date_created": date(time.0 * 1_000)});
+        for (field, encoded) in fields {
+            resource[field] = decode(field, encoded).unwrap_or_default();
+        }
+        Ok(Some(complete_resource(&self.account_sid, resource)))
     }
 
-    /// Returns at least as many resources as the query wants, unless few match it.
+    /// Returns the resources of these entries, except those that have been deleted.
+    pub async fn resources_of(&self, entries: Vec<Entry>) -> Result<Vec<Value>> {
+        let reads =
+            stream::iter(entries).map(|entry| async move { self.resource_of(&entry).await });
+        let found: Vec<_> = reads.buffered(CONCURRENT_REQUESTS).try_collect().await?;
+        Ok(found.into_iter().flatten().collect())
+    }
+
+    /// Returns the first `count` entries that match. A resource is read only if its key lacks the
+    /// fields.
+    async fn matching(
+        &self,
+        mut entries: Vec<Entry>,
+        filter: &Filter,
+        count: usize,
+    ) -> Result<Vec<Entry>> {
+        entries.retain(|entry| entry.matches(filter) != Some(false));
+
+        let tests = stream::iter(entries).map(|entry| async move {
+            let is_match = entry.matches(filter) == Some(true) || {
+                let resource = self.resource_of(&entry).await?;
+                resource.is_some_and(|resource| filter.allows(&resource))
+            };
+            Ok(is_match.then_some(entry))
+        });
+        let tests = tests.buffered(CONCURRENT_REQUESTS);
+        let matches = tests.try_filter_map(|entry| std::future::ready(Ok(entry)));
+        matches.take(count).try_collect().await
+    }
+
+    /// Returns as many entries as the query wants, unless few match it.
     pub async fn list(&self, query: &Query<'_>) -> Result<Listing> {
         let directory = self.index_directory(query.kind);
         let mut listing = Listing::default();
         let mut after = query.after.clone();
         let mut limit = query.count;
+        let mut keys_left = query.count + EXAMINED_MAX;
 
-        for _ in 0..LISTINGS_MAX + query.count / KEYS_MAX {
+        while keys_left > 0 {
             // The listing must start after the key of the place `after`, whose fields are unknown.
             // A tilde sorts after any such fields, and before every later place.
             let tilde = if after.sid.is_empty() { "" } else { "~" };
             let start = format!("{directory}/{}{tilde}", after.path());
             let listed = self.storage.list(&directory, &start, limit).await?;
+            // A bucket may return short listings, and they count in full.
+            keys_left = keys_left.saturating_sub(listed.keys.len().max(limit.min(KEYS_MAX)));
 
-            let paths = listed
-                .keys
-                .iter()
-                .filter_map(|key| key.get(directory.len() + 1..));
-            let mut entries =
-                Vec::from_iter(paths.filter_map(|path| Entry::parse(query.kind, path)));
+            let parse = |key: String| Entry::parse(query.kind, key.get(directory.len() + 1..)?);
+            let mut entries = Vec::from_iter(listed.keys.into_iter().filter_map(parse));
             let last = entries.last().map(|entry| entry.position.clone());
-            listing.until = last.filter(|last| listed.has_more && last.time.0 >= query.oldest);
-            entries.retain(|entry| entry.position.time.0 >= query.oldest);
+            listing.until = last.filter(|last| listed.has_more && last.time() >= query.oldest);
+            entries.retain(|entry| entry.position.time() >= query.oldest);
 
-            let found = self.resources_of(query.kind, entries).await?.into_iter();
-            listing.resources.extend(found.filter(query.selects));
-
-            match &listing.until {
-                Some(last) if listing.resources.len() < query.count => after = last.clone(),
-                _ => break,
+            let missing = query.count - listing.entries.len();
+            let found = self.matching(entries, query.filter, missing).await?;
+            listing.entries.extend(found);
+            if listing.entries.len() == query.count {
+                listing.until = listing.entries.last().map(|entry| entry.position.clone());
+                break;
             }
-            limit = KEYS_MAX;
+
+            let Some(last) = &listing.until else {
+                break;
+            };
+            after = last.clone();
+            limit = (limit * LISTING_GROWTH).min(keys_left);
         }
         Ok(listing)
     }

@@ -16,6 +16,7 @@
 //! does.
 
 mod ended;
+mod filter;
 mod index;
 mod migration;
 mod mp3;
@@ -25,6 +26,7 @@ mod tests;
 
 use std::sync::Arc;
 
+use callring_proto::cluster::view::{MemberState, View};
 use callring_runtime::service_errors::{Service, ServiceErrors};
 use callring_twiml::complete_resource;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -32,7 +34,8 @@ use serde_json::Value;
 use tokio::sync::watch;
 
 use self::ended::Writers;
-pub use self::index::{Kind, Listing, Position, Query};
+pub use self::filter::Filter;
+pub use self::index::{Entry, Kind, Listing, Position, Query};
 use self::mp3::Encoders;
 pub(super) use self::mp3::check_encoder;
 pub(super) use self::recordings::Upload;
@@ -83,6 +86,16 @@ impl Archive {
             is_indexed: watch::Sender::new(false),
             encoders: Encoders::default(),
         })
+    }
+
+    /// Selects a layout of the index that all members can read, including those that are down.
+    pub(crate) fn on_view(&self, view: &View) {
+        let mut members = view.members().iter();
+        let are_all_current = members.all(|member| {
+            member.state == MemberState::Left || (member.known && !member.meta.is_release_0_1())
+        });
+        self.storage
+            .allow_nesting(are_all_current && view.awaited().is_empty());
     }
 
     fn report(&self, error: &StorageError) {

@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::PathBuf;
 
+use callring_proto::base::ids::MemberId;
+use callring_proto::cluster::view::{MemberInfo, Metadata};
 use callring_runtime::http::Client;
 use callring_runtime::service_errors::ServiceKind;
 use callring_runtime::tasks::Tasks;
@@ -67,14 +69,14 @@ async fn list(archive: &Archive, kind: Kind, after: Position, count: usize) -> L
         after,
         oldest: 0,
         count,
-        selects: &|_| true,
+        filter: &Filter::default(),
     };
     archive.list(&query).await.unwrap()
 }
 
 async fn all(archive: &Archive, kind: Kind) -> Vec<Value> {
     let listing = list(archive, kind, Position::before(u64::MAX), 5_000).await;
-    listing.resources
+    archive.resources_of(listing.entries).await.unwrap()
 }
 
 #[tokio::test(start_paused = true)]
@@ -141,16 +143,16 @@ async fn pages_have_each_resource_once_and_newest_first() {
     let long = format!("sip:{}@example.com", "a".repeat(200));
     let from = |number| if number % 4 == 0 { &*long } else { "+1" };
     let mut expected = Vec::from_iter((1..20).map(|number| call("AC1", number, from(number))));
-    for resource in &expected {
+    for (index, resource) in expected.iter().enumerate() {
+        archive.storage.allow_nesting(index % 2 == 0);
         archive.write_and_index(resource).await.unwrap();
     }
     expected.sort_by_key(Position::of);
 
     let (mut listed, mut after) = (Vec::new(), Some(Position::before(u64::MAX)));
     while let Some(position) = after {
-        let mut page = list(&archive, Kind::Call, position, 2).await;
-        page.resources.sort_by_key(Position::of);
-        listed.extend(page.resources);
+        let page = list(&archive, Kind::Call, position, 2).await;
+        listed.extend(archive.resources_of(page.entries).await.unwrap());
         after = page.until;
         archive
             .write_and_index(&call("AC1", 99, "+2"))
@@ -158,6 +160,82 @@ async fn pages_have_each_resource_once_and_newest_first() {
             .unwrap();
     }
     assert_eq!(listed, expected);
+}
+
+#[tokio::test]
+async fn filter_selects_the_same_by_key_as_by_resource() {
+    let directory = SharedDirectory::new("filter");
+    let archive = directory.archive("AC1");
+    let long = format!("sip:{}@example.com", "a".repeat(200));
+    let from = |number| ["+1", "+2", &*long][number as usize % 3];
+    let mut calls = Vec::from_iter((1..30).map(|number| call("AC1", number, from(number))));
+    for resource in &calls {
+        archive.write_and_index(resource).await.unwrap();
+    }
+    calls.sort_by_key(Position::of);
+
+    let mut filters = vec![Filter::default(); 5];
+    filters[0].require_text("from", &["+2", &long]);
+    filters[1].require_text("parent_call_sid", &[""]);
+    filters[2].require_time("start_time", 0..=40_000);
+    filters[3].require_time("date_created", 40_000..=80_000);
+    filters[4].require_time("end_time", 400_000..=u64::MAX);
+    filters[4].require_text("from", &["+1"]);
+
+    for (filter, count) in filters.iter().zip([8, 0, 5, 6, 6]) {
+        let query = Query {
+            kind: Kind::Call,
+            after: Position::before(u64::MAX),
+            oldest: 0,
+            count: 8,
+            filter,
+        };
+        let entries = archive.list(&query).await.unwrap().entries;
+        let listed = archive.resources_of(entries).await.unwrap();
+        let expected = calls.iter().filter(|call| filter.allows(call)).take(8);
+        assert_eq!(listed.len(), count, "{filter:?}");
+        assert!(listed.iter().eq(expected), "{filter:?}");
+    }
+}
+
+#[tokio::test]
+async fn index_is_nested_only_while_no_member_runs_0_1_2() {
+    let directory = SharedDirectory::new("nesting");
+    let archive = directory.archive("AC1");
+    let view_with = |version: &str, state| {
+        let member = MemberInfo {
+            id: MemberId::DARK,
+            name: "other".into(),
+            state,
+            cluster_addr: ([10, 0, 0, 1], 7060).into(),
+            meta: Metadata {
+                version: version.into(),
+                ..Metadata::default()
+            },
+            known: true,
+        };
+        View::new(1, MemberId::DARK, vec![member])
+    };
+    let is_flat = |call: &Value| directory.0.join(archive.index_key(call)).exists();
+
+    let old = call("AC1", 1, "+1");
+    for state in [MemberState::Alive, MemberState::Down] {
+        archive.on_view(&view_with("0.1.2+237f7e7f", state));
+        archive.write_and_index(&old).await.unwrap();
+        assert_eq!(all(&archive, Kind::Call).await.len(), 1);
+        assert!(is_flat(&old));
+    }
+
+    let new = call("AC1", 2, "+1");
+    archive.on_view(&view_with("0.2.0", MemberState::Alive));
+    archive.write_and_index(&new).await.unwrap();
+    assert!(!is_flat(&new));
+    while is_flat(&old) {
+        assert_eq!(all(&archive, Kind::Call).await.len(), 2);
+    }
+
+    archive.delete(&old).await.unwrap();
+    assert_eq!(all(&archive, Kind::Call).await, [new]);
 }
 
 #[tokio::test]

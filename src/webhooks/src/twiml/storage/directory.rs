@@ -5,15 +5,30 @@ use std::io::{self, ErrorKind, Seek as _, SeekFrom};
 use std::ops::Range;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::Bytes;
-use callring_proto::base::sort::DynSort as _;
 use callring_runtime::http::chunks::{self, Chunks};
 use callring_runtime::util::spawn_blocking;
 
-use super::{Keys, Result, StorageError};
+use super::walk::Walk;
+use super::{Keys, Result, StorageError, nesting};
 
-pub(super) struct Directory(PathBuf);
+pub(super) struct Directory {
+    root: PathBuf,
+    /// Whether every member can list nested files: see [`nesting`].
+    may_nest: Arc<AtomicBool>,
+    /// Whether the flat files of a period are being moved.
+    is_nesting: Arc<AtomicBool>,
+}
+
+impl Drop for Directory {
+    /// Stops the move of files, which would delay the exit of the process.
+    fn drop(&mut self) {
+        self.allow_nesting(false);
+    }
+}
 
 /// A file that is being written. It is removed unless it has been renamed.
 struct PartialFile(PathBuf);
@@ -27,61 +42,31 @@ impl Drop for PartialFile {
 
 /// Opens a file for writing, and creates its directory.
 fn create(path: &Path) -> io::Result<File> {
-    fs::create_dir_all(path.parent().unwrap_or(path))?;
     let mut options = File::options();
     options.write(true).create(true).truncate(true).mode(0o640);
-    options.open(path)
-}
-
-/// Adds the keys below a directory that follow `after`, in order, until there are `limit`.
-fn walk(
-    path: &Path,
-    key: &str,
-    after: &str,
-    limit: usize,
-    keys: &mut Vec<String>,
-) -> io::Result<()> {
-    let mut entries = Vec::new();
-    for entry in fs::read_dir(path)? {
-        let entry = entry?;
-        let slash = if entry.file_type()?.is_dir() { "/" } else { "" };
-        let key = format!("{key}{}{slash}", entry.file_name().display());
-
-        let may_follow = key.as_str() > after || (key.ends_with('/') && after.starts_with(&key));
-        if may_follow {
-            entries.push((key, entry.file_name()));
-        }
-    }
-    entries.dyn_sort();
-
-    for (key, name) in entries {
-        if keys.len() == limit {
-            break;
-        } else if !key.ends_with('/') {
-            keys.push(key);
-        } else if let Err(error) = walk(&path.join(name), &key, after, limit, keys)
-            && error.kind() != ErrorKind::NotFound
-        {
-            return Err(error);
-        }
-    }
-    Ok(())
+    nesting::in_directory(path, || options.open(path))
 }
 
 impl Directory {
     pub(super) fn new(path: &Path) -> Result<Self> {
-        if path.is_dir() {
-            Ok(Self(path.to_owned()))
-        } else {
-            Err(StorageError(format!(
-                "{} is not a directory",
-                path.display()
-            )))
+        if !path.is_dir() {
+            let reason = format!("{} is not a directory", path.display());
+            return Err(StorageError(reason));
         }
+
+        Ok(Self {
+            root: path.to_owned(),
+            may_nest: Arc::default(),
+            is_nesting: Arc::default(),
+        })
+    }
+
+    pub(super) fn allow_nesting(&self, is_allowed: bool) {
+        self.may_nest.store(is_allowed, Relaxed);
     }
 
     fn error(&self, key: &str, error: &io::Error) -> StorageError {
-        StorageError(format!("{}: {error}", self.0.join(key).display()))
+        StorageError(format!("{}: {error}", self.root.join(key).display()))
     }
 
     /// Runs a file operation. `None` means that the file does not exist.
@@ -90,7 +75,7 @@ impl Directory {
         key: &str,
         operation: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> Result<Option<T>> {
-        let path = self.0.join(key);
+        let path = self.root.join(key);
         let result = spawn_blocking(move || operation(&path)).await;
         match result.map_err(io::Error::other).flatten() {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -110,7 +95,9 @@ impl Directory {
 
     pub(super) async fn put(&self, key: &str, bytes: Bytes) -> Result<()> {
         if bytes.is_empty() {
-            self.on_existing(key, create).await.map(drop)
+            let nested = nesting::nested_path(key).filter(|_| self.may_nest.load(Relaxed));
+            let path = nested.as_deref().unwrap_or(key);
+            self.on_existing(path, create).await.map(drop)
         } else {
             self.upload(key, chunks::of(bytes)).await
         }
@@ -162,21 +149,43 @@ impl Directory {
             }
             Ok(())
         };
-        self.on_file(key, remove).await.map(drop)
+        self.on_file(key, remove).await?;
+
+        // The flat file goes first, because it may be moving to the nested path.
+        if let Some(nested) = nesting::nested_path(key) {
+            self.on_file(&nested, remove).await?;
+        }
+        Ok(())
     }
 
     pub(super) async fn list(&self, directory: &str, after: &str, limit: usize) -> Result<Keys> {
-        let key = format!("{directory}/");
-        let after = after.to_owned();
-        let listed = self.on_file(directory, move |path| {
-            let mut keys = Vec::new();
-            walk(path, &key, &after, limit, &mut keys).map(|()| keys)
-        });
+        let prefix = format!("{directory}/");
+        let mut walk = Walk::new(after, limit);
+        let visit = move |path: &Path| walk.visit(path, &prefix).map(|_| walk);
+        let walk = self.on_existing(directory, visit).await?;
 
-        let keys = listed.await?.unwrap_or_default();
+        if let Some(period) = walk.flat_period {
+            self.nest_in_background(period);
+        }
         Ok(Keys {
-            has_more: keys.len() == limit,
-            keys,
+            has_more: walk.keys.len() == limit,
+            keys: Vec::from_iter(walk.keys),
         })
+    }
+
+    /// Moves the flat files of one period at a time. A later listing finds those that remain.
+    fn nest_in_background(&self, period: PathBuf) {
+        if !self.may_nest.load(Relaxed) || self.is_nesting.swap(true, Relaxed) {
+            return;
+        }
+
+        let (may_nest, is_nesting) = (self.may_nest.clone(), self.is_nesting.clone());
+        drop(spawn_blocking(move || {
+            if let Err(error) = nesting::nest_files(&period, &|| may_nest.load(Relaxed)) {
+                let directory = period.display();
+                tracing::warn!(%directory, %error, "cannot move files of the index in `storage`");
+            }
+            is_nesting.store(false, Relaxed);
+        }));
     }
 }

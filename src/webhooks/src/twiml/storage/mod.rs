@@ -3,7 +3,9 @@
 
 pub(super) mod config;
 mod directory;
+mod nesting;
 mod s3;
+mod walk;
 
 use std::ops::Range;
 
@@ -15,7 +17,7 @@ use self::config::StorageConfig;
 use self::directory::Directory;
 use self::s3::S3;
 
-/// The most keys of one listing, as in a bucket.
+/// The most keys of one listing of a bucket.
 pub(super) const KEYS_MAX: usize = 1_000;
 
 /// Why an operation has failed. It names the bucket or the directory, so it must not be passed on
@@ -53,6 +55,13 @@ impl Storage {
             StorageConfig::Directory(path) => Backend::Directory(Directory::new(path)?),
             StorageConfig::S3(bucket) => Backend::S3(Box::new(S3::new(bucket, client)?)),
         }))
+    }
+
+    /// Sets whether a directory may use the layout of [`nesting`]. At first it may not.
+    pub(super) fn allow_nesting(&self, is_allowed: bool) {
+        if let Backend::Directory(directory) = &self.0 {
+            directory.allow_nesting(is_allowed);
+        }
     }
 
     pub(super) async fn put(&self, key: &str, bytes: Bytes) -> Result<()> {
@@ -103,10 +112,9 @@ impl Storage {
 
     /// Returns up to `limit` keys below a directory that follow `after`.
     pub(super) async fn list(&self, directory: &str, after: &str, limit: usize) -> Result<Keys> {
-        let limit = limit.min(KEYS_MAX);
         match &self.0 {
             Backend::Directory(root) => root.list(directory, after, limit).await,
-            Backend::S3(bucket) => bucket.list(directory, after, limit).await,
+            Backend::S3(bucket) => bucket.list(directory, after, limit.min(KEYS_MAX)).await,
         }
     }
 
