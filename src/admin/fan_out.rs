@@ -551,6 +551,17 @@ impl FanOut {
         }
     }
 
+    /// Returns only this node's summary. The other members do not count as unreachable.
+    pub(super) async fn own_summary(&self) -> Summaries {
+        let own = Box::new(self.local_summary().await);
+        let view = self.node_api.view();
+        Summaries(Replies {
+            by_node: BTreeMap::from([(view.me.node, own)]),
+            view,
+            unreachable: Vec::new(),
+        })
+    }
+
     /// Returns every member's summary.
     pub(super) async fn summaries(&self) -> Summaries {
         let began = tokio::time::Instant::now();

@@ -17,6 +17,7 @@ mod features;
 mod flows;
 mod metrics;
 mod node_api;
+mod problem_cache;
 mod record_list;
 mod reload;
 mod safe_to_stop;

@@ -87,11 +87,14 @@ pub(crate) async fn serve_on(
             handler.watchers.close_all();
         }
     };
-    // The snapshots for `GET /v1/watch` are produced for as long as the server runs.
+    let collect_problems = || async { handler.problems(&handler.fan_out.summaries().await) };
+    // The snapshots for `GET /v1/watch` and the problems for `/metrics` are produced for as long as
+    // the server runs.
     let stop = async {
         tokio::select! {
             () = stop => {}
             () = watch::run(&handler) => {}
+            () = handler.problem_cache.refresh(collect_problems) => {}
             () = close_streams_on_new_tokens => {}
         }
         // Shutdown would otherwise wait for the watchers' event streams.

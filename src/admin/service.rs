@@ -42,6 +42,7 @@ use super::diagnosis::{Finding, Observations, diagnose, summarize};
 use super::fan_out::{FanOut, MemberQuery, MemberReply, content_of};
 use super::metrics::MetricsSnapshot;
 use super::node_api::NodeApi;
+use super::problem_cache::ProblemCache;
 use super::record_list;
 use super::reload::ReloadScope;
 use super::safe_to_stop::{self, Assessment, StateAtRisk};
@@ -108,6 +109,7 @@ pub struct AdminHandler {
     health: Arc<Mutex<Option<HealthCheck>>>,
     /// The clients of `GET /v1/watch`.
     pub(super) watchers: Arc<Watchers>,
+    pub(super) problem_cache: Arc<ProblemCache>,
     pub(super) route_tester: Option<RouteTester>,
 }
 
@@ -144,6 +146,7 @@ impl AdminHandler {
             started: Instant::now(),
             health: Arc::default(),
             watchers: Arc::default(),
+            problem_cache: Arc::default(),
             route_tester: None,
         }
     }
@@ -686,10 +689,16 @@ impl AdminHandler {
         }
     }
 
-    /// Collects this node's values for `/metrics`.
+    /// Returns the problems that `replies` show, worst first.
+    pub(super) fn problems(&self, replies: &Summaries) -> Vec<Finding> {
+        self.findings(replies, &self.members_of(replies), &replies.total())
+    }
+
+    /// Collects this node's values for `/metrics`, without querying another member.
     pub(crate) async fn metrics(&self) -> MetricsSnapshot {
-        let replies = self.fan_out.summaries().await;
-        let problems = self.findings(&replies, &self.members_of(&replies), &replies.total());
+        let replies = self.fan_out.own_summary().await;
+        let problems = self.problem_cache.on_scrape();
+        let problems = problems.unwrap_or_else(|| self.problems(&replies));
         let view = &replies.view;
         let own = *replies.own().cloned().unwrap_or_default();
 
@@ -742,7 +751,8 @@ impl AdminHandler {
             return check.unresponsive_shards;
         }
 
-        let unresponsive_shards = self.fan_out.local_summary().await.unresponsive_shards;
+        let pongs = self.fan_out.node_api.query_shards(ControlRequest::Ping);
+        let unresponsive_shards = self.info.shards.saturating_sub(pongs.await.len());
         *last = Some(HealthCheck {
             checked_at: time::Instant::now(),
             unresponsive_shards,

@@ -72,7 +72,7 @@ async fn feed_watchdog(node: Node, timeout: Duration) {
 
     loop {
         ticks.tick().await;
-        let answers = node.query_shards(ControlRequest::Summary).await.len();
+        let answers = node.query_shards(ControlRequest::Ping).await.len();
         shards = shards.max(answers);
         if answers == shards {
             notify(&[NotifyState::Watchdog]);

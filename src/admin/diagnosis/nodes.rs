@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use callring_proto::base::sort::DynSort as _;
 
-use super::{Observations, Report, Verdict, pluralize};
+use super::{Observations, Report, Verdict, is_live, pluralize};
 use crate::admin::summaries::NodeSummary;
 
 const DAY_S: i64 = 24 * 60 * 60;
@@ -20,7 +20,8 @@ const CLUSTER_DEGRADED_S: i64 = 14 * DAY_S;
 
 pub(super) fn check_nodes(observed: &Observations<'_>, report: &mut Report) {
     // The host of a member that did not reply may have the address that seems to be unassigned.
-    if observed.unreachable.is_empty() {
+    let live = observed.members.iter().filter(|member| is_live(member));
+    if observed.unreachable.is_empty() && observed.nodes.len() >= live.count() {
         check_addresses(observed.nodes, report);
     }
     check_virtual_ip_tables(observed, report);

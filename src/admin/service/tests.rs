@@ -121,6 +121,49 @@ async fn a_node_drains_and_leaves() {
     assert_eq!(response, expected);
 }
 
+/// The member `c` never responds, so time would pass if a scrape queried it.
+#[tokio::test(start_paused = true)]
+async fn scrape_waits_for_no_member_and_later_has_the_problems_of_the_cluster() {
+    let handler = handler_of(Arc::default(), 1);
+    let has_problem = async |name: &str| {
+        let began = time::Instant::now();
+        let problems = handler.metrics().await.problems;
+        assert_eq!(began.elapsed(), Duration::ZERO);
+        problems.iter().any(|finding| finding.problem == name)
+    };
+
+    let scrapes = async {
+        assert!(has_problem("member_down").await);
+        assert!(!has_problem("member_unresponsive").await);
+        time::sleep(Duration::from_secs(15)).await;
+        assert!(has_problem("member_unresponsive").await);
+
+        // Without scrapes the collection ends, and its result is not served later.
+        time::sleep(Duration::from_secs(3_600)).await;
+        assert!(!has_problem("member_unresponsive").await);
+    };
+    let collect = || async { handler.problems(&handler.fan_out.summaries().await) };
+    tokio::select! {
+        () = handler.problem_cache.refresh(collect) => unreachable!(),
+        () = scrapes => {}
+    }
+}
+
+/// Both `a` and `b` own call 1, so only a query for that call can select its state.
+#[tokio::test(start_paused = true)]
+async fn states_of_several_calls_are_fetched_in_one_query() {
+    let node = Arc::new(FakeNode::default());
+    let handler = handler_of(node.clone(), 1);
+    let mut skipped = Vec::new();
+    let keys = (1..5).map(key).collect();
+    let states = handler.app_states("answer", keys, &mut skipped).await;
+
+    let expected = [(key(2), "a".to_owned()), (key(3), "b".to_owned())];
+    assert_eq!(states, BTreeMap::from(expected));
+    assert_eq!(skipped, ["c"]);
+    assert_eq!(node.shard_requests.load(Ordering::Relaxed), 1);
+}
+
 /// A call that two members list appears once, with the newer record. The limit applies after
 /// merging.
 #[tokio::test(start_paused = true)]

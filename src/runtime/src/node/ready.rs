@@ -43,7 +43,7 @@ pub(super) async fn wait(node: &Node) -> Result<(), NodeFailed> {
     let checks = async {
         loop {
             // A shard has published whether it is cut off by the time that it responds.
-            let responses = node.query_shards(ControlRequest::Summary).await;
+            let responses = node.query_shards(ControlRequest::Ping).await;
             let unresponsive_shards = node.runtime.inboxes.len() - responses.len();
 
             // The lock is held during a shutdown, and has `true` after it.
