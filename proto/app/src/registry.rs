@@ -121,9 +121,15 @@ pub trait Choose: Send + Sync + 'static {
         false
     }
 
+    /// Returns whether [`Choose::may_be_emergency`] can be true.
+    #[doc(hidden)]
+    fn has_emergency_routes(&self) -> bool {
+        false
+    }
+
     /// Returns whether an INVITE may be an emergency call, which is not shed for its wait during an
     /// overload. It is called before authentication, also for the calls that are then shed, so it
-    /// must be cheap.
+    /// must be cheap, and must not panic.
     #[doc(hidden)]
     fn may_be_emergency(&self, invite: &Message, source: Source<'_>) -> bool {
         let _ = (invite, source);
@@ -617,6 +623,14 @@ impl Apps {
         self.router
             .as_ref()
             .is_some_and(|router| router.is_unverified(request, source))
+    }
+
+    /// As [`Choose::has_emergency_routes`].
+    #[doc(hidden)]
+    pub fn has_emergency_routes(&self) -> bool {
+        self.router
+            .as_ref()
+            .is_some_and(|router| router.has_emergency_routes())
     }
 
     /// As [`Choose::may_be_emergency`].

@@ -154,6 +154,10 @@ impl Choose for DialPlan {
         self.is_caller_unverified(request, source)
     }
 
+    fn has_emergency_routes(&self) -> bool {
+        self.emergency_index.is_some()
+    }
+
     fn may_be_emergency(&self, invite: &Message, source: Source<'_>) -> bool {
         self.matches_emergency_route(invite, source)
     }

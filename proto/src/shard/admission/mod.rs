@@ -101,6 +101,8 @@ pub(crate) struct Admission {
     /// The memory that the node has left for new calls: see [`crate::io::Input::FreeMemory`].
     pub(crate) free_bytes: u64,
     pub(crate) pace: Pace,
+    /// Whether inputs are unread for too long: see [`crate::shard::Shard::set_behind`].
+    pub(crate) is_behind: bool,
 }
 
 impl Admission {
@@ -114,6 +116,7 @@ impl Admission {
             reports: ReportBudget::default(),
             free_bytes: u64::MAX,
             pace: Pace::default(),
+            is_behind: false,
         }
     }
 
@@ -349,11 +352,21 @@ impl AdmissionControl<'_> {
             self.stats.rejected.count(label);
         }
 
+        // Even a rejection takes time that the dialogs now need. The sender retransmits.
+        let is_excess = self.admission_state.is_behind
+            && !in_dialog
+            && !flow.is_stream()
+            && shedder.is_half_of_heaviest(entry.load.per_tick() / weight);
+
         if entry.flooding_seconds >= FLOODING_SECONDS_MAX {
             self.ban_flood(flow, now);
         }
 
         if !is_banned {
+            if passes && is_excess && !self.may_be_emergency(flow, bytes) {
+                self.stats.rejected.count("overloaded");
+                return false;
+            }
             return passes;
         }
         // A banned source may only continue its calls. Its connection is closed if it sends
@@ -366,6 +379,16 @@ impl AdmissionControl<'_> {
         }
 
         passes && self.has_our_locator(bytes)
+    }
+
+    fn may_be_emergency(&self, flow: &Flow, bytes: &[u8]) -> bool {
+        let is_emergency = |invite: Message| {
+            self.apps
+                .may_be_emergency(&invite, self.peers.source_of(flow))
+        };
+        bytes.starts_with(b"INVITE ")
+            && self.apps.has_emergency_routes()
+            && Message::parse(Bytes::copy_from_slice(bytes)).is_ok_and(is_emergency)
     }
 
     /// Returns whether the message has a tag or branch that this cluster has issued, and thus

@@ -83,7 +83,12 @@ impl LoadShedder {
 
     /// Returns whether `load` is above the floor, and at least half of the heaviest.
     pub(super) fn is_among_heaviest(&self, load: u32) -> bool {
-        load > THRESHOLD_MIN && load >= self.heaviest() / 2
+        load > THRESHOLD_MIN && self.is_half_of_heaviest(load)
+    }
+
+    /// Returns whether `load` is at least half of the heaviest.
+    pub(super) fn is_half_of_heaviest(&self, load: u32) -> bool {
+        load >= self.heaviest() / 2
     }
 
     fn heaviest(&self) -> u32 {

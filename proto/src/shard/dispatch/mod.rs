@@ -390,6 +390,13 @@ impl Shard {
         self.cx.admission_state.pace = pace;
     }
 
+    /// Sets whether inputs are unread for too long. While they are, [`Shard::admits`] drops the
+    /// out-of-dialog datagrams of the busiest sources. Unlike [`Input::Overloaded`], this has no
+    /// lasting effect.
+    pub fn set_behind(&mut self, is_behind: bool) {
+        self.cx.admission_state.is_behind = is_behind;
+    }
+
     /// Returns whether new requests wait for [`Shard::serve_queued_request`].
     #[must_use]
     pub fn has_queued_requests(&self) -> bool {

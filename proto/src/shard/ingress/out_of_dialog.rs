@@ -243,6 +243,7 @@ impl IngressHandler<'_> {
 
         if let Some(reason) = self.cx.admission().check_load(flow, now)
             && !self.is_answered_elsewhere(hash, position)
+            && !self.may_be_emergency(&inbound)
         {
             self.cx.reject_unavailable(request, flow, reason);
             return None;

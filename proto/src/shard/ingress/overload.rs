@@ -4,8 +4,6 @@
 //! parts of a request. A request that leaves the [backlog](super::backlog) is routed again, because
 //! another member may have reserved its transaction meanwhile.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
-
 use callring_base::time::Instant;
 use callring_sip::leg::server_key;
 use callring_sip::method::Method;
@@ -111,17 +109,16 @@ impl IngressHandler<'_> {
         self.shed(excess, now)
     }
 
-    fn priority_of(&self, inbound: &InboundRequest) -> Priority {
-        let InboundRequest { request, flow, .. } = inbound;
-        let cx = &*self.cx;
-        let is_emergency = || cx.apps.may_be_emergency(request, cx.peers.source_of(flow));
+    pub(super) fn may_be_emergency(&self, inbound: &InboundRequest) -> bool {
+        let source = self.cx.peers.source_of(&inbound.flow);
+        *inbound.request.method() == Method::Invite
+            && self.cx.apps.may_be_emergency(&inbound.request, source)
+    }
 
-        // A panic here is reported when the application is selected.
-        if *request.method() == Method::Invite
-            && catch_unwind(AssertUnwindSafe(is_emergency)).unwrap_or(false)
-        {
+    fn priority_of(&self, inbound: &InboundRequest) -> Priority {
+        if self.may_be_emergency(inbound) {
             Priority::Emergency
-        } else if cx.peer_of(flow).is_some() {
+        } else if self.cx.peer_of(&inbound.flow).is_some() {
             Priority::Peer
         } else {
             Priority::Other

@@ -117,6 +117,10 @@ impl Choose for Chooser {
         })
     }
 
+    fn has_emergency_routes(&self) -> bool {
+        true
+    }
+
     fn may_be_emergency(&self, invite: &Message, _: Source<'_>) -> bool {
         invite.header_named("Priority") == Some("emergency")
     }

@@ -117,3 +117,32 @@ fn short_stall_sheds_no_request_and_long_stall_drops_it() {
         assert_eq!(responses, [answered, 0]);
     }
 }
+
+#[test]
+fn shard_that_cannot_read_its_input_drops_only_new_requests_of_the_busiest_source() {
+    let mut world = world(1, |_| {});
+    assert!(try_call(&mut world, (CARRIER, 0), "before"));
+    world.shards_mut(0)[0].set_behind(true);
+    for nth in 0..100 {
+        invite(&mut world, CARRIER, &format!("excess{nth}"), "");
+    }
+    assert_eq!(world.advance(MS), "");
+
+    invite(&mut world, CARRIER, "urgent", "Priority: emergency\n");
+    assert_eq!(world.advance(MS), "200 INVITE");
+    assert!(try_call(&mut world, (PHONE, 0), "light"));
+    hang_up(&mut world, (CARRIER, 0), "before");
+
+    world.shards_mut(0)[0].set_behind(false);
+    assert!(try_call(&mut world, (CARRIER, 0), "after"));
+}
+
+#[test]
+fn throttled_source_can_make_an_emergency_call() {
+    let mut world = world(1, |_| {});
+    world.input(0, Input::Overloaded(true));
+    assert!(!try_call(&mut world, (PHONE, 0), "ordinary"));
+
+    invite(&mut world, PHONE, "urgent", "Priority: emergency\n");
+    assert_eq!(world.advance(MS), "200 INVITE");
+}

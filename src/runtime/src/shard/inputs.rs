@@ -17,6 +17,7 @@ use callring_proto::io::{Input, has_stalled};
 
 use super::coalescing::count_messages;
 use super::outputs::trace;
+use super::overload::OverloadLevel;
 use super::pacing::{TimeSlice, Unread};
 use super::trace_tap::Direction;
 use super::{
@@ -249,7 +250,7 @@ impl<M: ShardMachine> ShardLoop<M> {
         let batch = std::mem::take(&mut self.stream_inputs);
         let batch_size = batch.len();
         self.stream_inputs = self.process_batch(batch, |this, stream| {
-            this.process_connection_input(stream, now)
+            this.process_connection_input(stream, now);
         });
 
         let processed = batch_size - self.stream_inputs.len();
@@ -385,8 +386,19 @@ impl<M: ShardMachine> ShardLoop<M> {
     pub(super) fn update_overload(&mut self, unread: Unread) {
         let now = self.clock.now();
         let is_throttling = self.machine.is_throttling_sources();
-        if let Some(is_overloaded) = self.overload.update(unread, is_throttling, now) {
-            self.machine.handle(now, Input::Overloaded(is_overloaded));
+        let before = self.overload.level;
+        let Some(level) = self.overload.update(unread, is_throttling, now) else {
+            return;
+        };
+
+        if let Some(shard) = self.machine.shard() {
+            shard.set_behind(level >= OverloadLevel::DropNewRequests);
+        }
+
+        let had_to_throttle = before == OverloadLevel::ThrottleSources;
+        let must_throttle = level == OverloadLevel::ThrottleSources;
+        if must_throttle != had_to_throttle {
+            self.machine.handle(now, Input::Overloaded(must_throttle));
         }
     }
 

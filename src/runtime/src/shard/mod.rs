@@ -330,7 +330,7 @@ pub(crate) struct ShardLoop<M> {
     timers_checked_at: Instant,
     /// Whether [`LocalInput::Stop`] has arrived, which makes the current turn the last.
     stopping: bool,
-    /// Decides from the unread input whether the shard must throttle its sources.
+    /// Decides from the unread input whether the shard must drop input.
     overload: overload::OverloadDetector,
     pacer: Pacer,
 }

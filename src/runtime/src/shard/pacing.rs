@@ -20,6 +20,8 @@ const REQUESTS_PER_TURN: usize = 16;
 const MESSAGES_PER_REQUEST: usize = 32;
 /// Those requests take at most one part in this many of the time.
 const TIME_SHARE: u32 = 8;
+/// The longest that one of them delays the next. Its time may have included a stall.
+const BLOCK_MAX: Duration = Duration::from_secs(1);
 
 /// The time for one source of input within a turn.
 #[derive(Clone, Copy, Debug)]
@@ -118,7 +120,7 @@ impl Pacer {
     /// Notes that queued requests were served from `start` until `now`.
     pub(super) fn on_served(&mut self, start: Instant, now: Instant) {
         self.messages = 0;
-        self.blocked_until = start + now.since(start) * TIME_SHARE;
+        self.blocked_until = start + BLOCK_MAX.min(now.since(start) * TIME_SHARE);
     }
 
     pub(super) fn end_turn(&mut self, unread: Unread, now: Instant) {
