@@ -181,10 +181,17 @@ pub(super) fn registration(check: &mut Validator, raw: &RawPeer) -> Option<Regis
             && !given.value.contains(['?', ';'])
     };
     if !uri.as_ref().is_some_and(is_plain) {
-        let text = format!(
+        let mut text = format!(
             "\"{shown}\" is not a valid address of record; expected a SIP URI with a user and no \
              password or parameters, e.g. sip:acct@carrier.example"
         );
+        if let Some(transport) = uri.and_then(|uri| uri.param("transport")) {
+            let transport = transport.escape_debug();
+            text += &format!(
+                "; the transport belongs in the peer's `address`, e.g. address = \
+                 \"sip:carrier.example;transport={transport}\""
+            );
+        }
         check.error(given, text);
     }
 
@@ -201,6 +208,24 @@ mod tests {
 
     use super::super::tests::load_file as load;
     use super::*;
+
+    #[test]
+    fn transport_in_register_is_referred_to_address() {
+        use crate::config::{Config, Env, Flags};
+
+        let load = |keys: &str| {
+            let text = format!(
+                "[[sip.listener]]\nlisten = 'tcp://127.0.0.1:5060'\n\
+                 [[peer]]\nname = 'x'\nsources = ['192.0.2.1']\n{keys}"
+            );
+            Config::load(Some(("c", &text)), &Env::default(), &Flags::default())
+        };
+        let remedy = "address = \"sip:carrier.example;transport=tcp\"";
+
+        let error = load("register = 'sip:a@carrier.example;transport=tcp'").unwrap_err();
+        assert!(error.to_string().contains(remedy), "{error}");
+        load(&format!("register = 'sip:a@carrier.example'\n{remedy}")).unwrap();
+    }
 
     /// The login is found by the peer's address, invalid password files are rejected, and `Debug`
     /// output never shows the password.
