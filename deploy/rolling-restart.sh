@@ -12,11 +12,12 @@ each restart, it waits until all members are alive and all calls have their repl
 
 A node with audio streams or conference rooms is drained first, until they end or --timeout has
 passed. The rest then move to a node that has been restarted. No such node exists at the start,
-so the member with the fewest streams goes first.
+so the member with the fewest streams goes first. No stream moves twice: a node that has
+received some goes last, and is not restarted until they have ended, however long that takes.
 
   --restart COMMAND   what to run on each host (default: systemctl restart callring)
   --ssh COMMAND       how to run a shell command on a host (default: ssh)
-  --timeout SECONDS   how long each wait may take (default: 300)
+  --timeout SECONDS   how long each other wait may take (default: 300)
 
 Exits with 0 if every node has restarted, 1 at the first failure, and 2 for a usage error.
 END
@@ -102,6 +103,32 @@ find_streams() {
     [ "$streams" = exempt ] || stream_count=$(printf '%s' "$streams" | grep -c . || true)
 }
 
+# Succeeds if the host has streams that this run has moved, and sets $moved_here to their lines.
+has_moved_streams() {
+    wait_until "not restarted" find_streams
+    moved_here=
+    [ "${stream_count:-0}" -gt 0 ] && [ -n "$moved" ] || return 1
+    moved_here=$(printf '%s\n' "$streams" | grep -F -e "$moved")
+}
+
+# A second move would cost a bot its conversation again. The node serves as usual meanwhile.
+wait_for_moved_streams() {
+    has_moved_streams || return 0
+
+    echo "$label: waiting for the end of the streams that have moved once already:"
+    printf '%s\n' "$moved_here" | sed '21s/.*/  .../; 21q'
+    echo "$label: to move them again instead, interrupt this and run it for the remaining hosts"
+    while has_moved_streams; do
+        sleep 1
+    done
+}
+
+# Adds the call and leg of each of the host's streams to the lines of $moved.
+note_moved_streams() {
+    wait_until "not restarted" find_streams
+    moved=$(printf '%s\n%s\n' "$moved" "$streams" | sed -n 's/^\(  call [^ ]* leg [^:]*:\).*/\1/p')
+}
+
 wait_for_streams() {
     wait_until "not restarted" find_streams
     [ "${stream_count:-0}" -gt 0 ] || return 0
@@ -185,13 +212,25 @@ fi
 
 trap cancel_drain EXIT
 trap 'exit 1' HUP INT TERM
-for host in "$@"; do
-    label=${host:-this machine}
+moved='' unvisited=$#
+while [ $# -gt 0 ]; do
+    host=$1 label=${1:-this machine} unvisited=$((unvisited - 1))
+    shift
     find_callring || fail 1 "$label: not restarted: $problem"
+    if [ "$unvisited" -gt 0 ] && has_moved_streams; then
+        echo "$label: goes last, because it has streams that have moved once already"
+        set -- "$@" "$host"
+        continue
+    fi
+
+    wait_for_moved_streams
     wait_until "not restarted" node_can_stop
     wait_for_streams
-    # Another member may have failed during the wait.
-    [ -z "$has_drained" ] || wait_until "not restarted" node_can_stop
+    if [ -n "$has_drained" ]; then
+        note_moved_streams
+        # Another member may have failed during the wait.
+        wait_until "not restarted" node_can_stop
+    fi
     echo "$label: restarting"
     on_host "$restart" || fail 1 "$label: \"$restart\" failed"
     wait_until "the cluster has not recovered" cluster_is_ready "$members" "$incarnation"

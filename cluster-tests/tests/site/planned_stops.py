@@ -2,6 +2,7 @@
 
 import asyncio
 import signal
+from collections import Counter
 from pathlib import Path
 
 from conferences import AGENT, CALLER, all_receive, each_other, enter, host_of, open_studio, stays
@@ -119,6 +120,31 @@ async def rolling_stream(site: Site) -> None:
     assert f"call {row['key']}, leg caller: {bot.url}" in written("roll")
 
 
+async def rolling_busy(site: Site) -> None:
+    """Every node has a stream, so the first one's moves to a node that has yet to restart."""
+    site.stop_timeout_s = 1
+    bot = await Bot(8765).start()
+    studio = await start_agent(site, [bot.url])
+    calls = []
+    for node in site.nodes:
+        site.move_to(node)
+        calls.append(await place_call(studio))
+        await echoes(calls[-1])
+    rows = await site.nodes[0].rows("calls")
+    assert sorted(row["streams"][0]["member"] for row in rows) == ["n1", "n2", "n3"]
+
+    Path("roll.log").touch()
+    rolling = asyncio.create_task(roll(site, "--timeout", "15"))
+    await until("the script waits", lambda: "waiting for the end of" in written("roll"), 120)
+    await calls[0].end()
+    assert (await rolling)[0] == "n1"
+
+    for call in calls[1:]:
+        await echoes(call)
+    sessions = Counter(one["start"]["callSid"] for one in bot.messages("start"))
+    assert list(sessions.values()) == [2, 2, 2], sessions
+
+
 async def rolling_room(site: Site) -> None:
     """A room that outlasts the wait moves once, to the member that was restarted last."""
     bot = await Bot(8765).start()
@@ -142,5 +168,6 @@ SCENES = {
     "stop-default": default_stop,
     "stop-drained-room": drained_room,
     "stop-rolling-stream": rolling_stream,
+    "stop-rolling-busy": rolling_busy,
     "stop-rolling-room": rolling_room,
 }

@@ -27,6 +27,7 @@ scenarios! {
 
             mod jq {
                 "stop-rolling-stream" => rolling_restart_moves_a_stream_once,
+                "stop-rolling-busy" => rolling_restart_of_busy_nodes_moves_no_stream_twice,
                 "stop-rolling-room" => rolling_restart_moves_a_room_once,
             }
         }
