@@ -11,10 +11,12 @@
 //! | `priority` | whether this host may hold the address, and with which priority |
 //! | `peers` | the hosts to which keepalived sends its advertisements |
 //! | `keepalived`, `nftables`, `on_acquire` | the programs that it runs |
+//! | `conflict` | other hosts that use the address |
 //! | `host` | the interface, the programs and the privileges that it needs |
 //!
 //! `src/admin/vip_reporter.rs` is the node's side of the connection.
 
+pub(crate) mod conflict;
 pub(crate) mod host;
 pub(crate) mod keepalived;
 pub(crate) mod nftables;

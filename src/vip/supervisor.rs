@@ -10,6 +10,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::interval;
 use tracing::{info, warn};
 
+use super::conflict::ConflictMonitor;
 use super::host::{self, Interface};
 use super::keepalived::{self, Instance, Keepalived};
 use super::nftables;
@@ -30,7 +31,17 @@ pub(crate) async fn run(config: &Config) -> Result<(), String> {
     let mut hangup = listen(SignalKind::hangup())?;
 
     let mut supervisor = Supervisor::start(config)?;
-    let address = supervisor.keepalived.instance().virtual_ip.address;
+    let Instance {
+        virtual_ip,
+        interface,
+        ..
+    } = supervisor.keepalived.instance();
+    let address = virtual_ip.address;
+    // A network that moves addresses through an API responds to every ARP request itself.
+    let _monitor = virtual_ip
+        .on_acquire
+        .is_none()
+        .then(|| ConflictMonitor::start(address, interface.name.clone()));
     let key = config.cluster.as_ref();
     let key = key.map(|cluster| cluster.pki.join(format!("{}.key", config.name)));
     let mut node = NodeConnection::new(address, key);
