@@ -147,6 +147,8 @@ pub enum Input {
     Ban(Ban),
     /// Another shard of this node has checked a password, or received such a report from a member.
     Logins(Arc<callring_cluster::wire::LoginReport>),
+    /// A call's owner searches for a peer's new connection, or a shard has found it.
+    PeerConnection(Arc<callring_cluster::wire::PeerConnection>),
     /// The call counts of another shard of this node have changed.
     Counts(Arc<CallCounts>),
     /// The virtual address of the listener at this index has moved to this host. Every shard

@@ -14,6 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use callring_proto::base::ids::NodeId;
 use callring_proto::cluster::view::{MemberInfo, MemberState, View};
+use callring_proto::io::{ControlRequest, ControlResponse};
 use callring_runtime::connections::is_unassigned;
 use callring_runtime::util::{JoinSetExt as _, locked};
 use serde::{Deserialize, Serialize};
@@ -76,6 +77,8 @@ pub(super) struct VipState {
     candidate: Mutex<Option<Candidate>>,
     members: Mutex<BTreeMap<NodeId, PolledMember>>,
     is_stopping: AtomicBool,
+    /// The node is leaving, and has finished its wait for the callers on its connections.
+    may_release: AtomicBool,
     has_unresponsive_shard: AtomicBool,
     /// `callring vip` has disconnected, and the address has not left this host since.
     awaits_release: AtomicBool,
@@ -108,8 +111,14 @@ pub(crate) struct VipReporter {
 }
 
 impl VipReporter {
-    /// Listens for the `callring vip` that manages `address`.
-    pub(crate) fn start(handler: &AdminHandler, address: IpAddr, tcp_ports: BTreeSet<u16>) -> Self {
+    /// Listens for the `callring vip` that manages `address`. A node that drains or stops keeps the
+    /// address for up to `caller_wait` while calls ring on its connections.
+    pub(crate) fn start(
+        handler: &AdminHandler,
+        address: IpAddr,
+        tcp_ports: BTreeSet<u16>,
+        caller_wait: Duration,
+    ) -> Self {
         let state = handler
             .fan_out
             .vip
@@ -118,6 +127,7 @@ impl VipReporter {
             handler: handler.clone(),
             state: state.clone(),
             tcp_ports,
+            caller_wait,
         };
 
         let mut tasks = JoinSet::new();
@@ -129,15 +139,23 @@ impl VipReporter {
     }
 
     /// Makes `callring vip` release the address, and waits for that if another host can take it.
-    pub(crate) async fn release(&self) {
+    /// `on_wait` is called repeatedly while ringing calls delay the release.
+    pub(crate) async fn release(&self, on_wait: impl Fn()) {
         let state = &self.state;
         state.is_stopping.store(true, Ordering::Relaxed);
 
         // A host that has just become ready is not eligible yet, but will be within the timeout.
         let is_candidate =
             |member: &PolledMember| member.responds() && member.candidate().is_some();
+        let can_move =
+            || !is_unassigned(state.address) && locked(&state.members).values().any(is_candidate);
+        while can_move() && !state.may_release.load(Ordering::Relaxed) {
+            on_wait();
+            sleep(REPORT_INTERVAL).await;
+        }
+
         let deadline = Instant::now() + RELEASE_TIMEOUT;
-        while !is_unassigned(state.address) && locked(&state.members).values().any(is_candidate) {
+        while can_move() {
             if Instant::now() >= deadline {
                 return warn!("no other host is ready to take the virtual IP");
             }
@@ -153,6 +171,7 @@ impl VipState {
             candidate: Mutex::default(),
             members: Mutex::default(),
             is_stopping: AtomicBool::new(false),
+            may_release: AtomicBool::new(false),
             has_unresponsive_shard: AtomicBool::new(false),
             awaits_release: AtomicBool::new(false),
         }
@@ -197,6 +216,7 @@ struct Server {
     handler: AdminHandler,
     state: Arc<VipState>,
     tcp_ports: BTreeSet<u16>,
+    caller_wait: Duration,
 }
 
 impl Server {
@@ -232,6 +252,7 @@ impl Server {
             let Err(error) = tokio::select! {
                 closed = self.report_to(Connection::new(stream)) => closed,
                 never = self.watch_shards() => match never {},
+                never = self.watch_callers() => match never {},
             };
             self.state.on_disconnect();
             warn!(%error, "`callring vip` has disconnected; this host cannot hold the virtual IP");
@@ -264,6 +285,49 @@ impl Server {
             flag.store(is_unresponsive, Ordering::Relaxed);
             sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Lets a leaving node release the address once no call rings on a connection to it, or after
+    /// `caller_wait`. The move breaks those connections, and a caller that neither accepts a
+    /// connection nor reconnects would miss its answer (FLOWS.md F7.1).
+    async fn watch_callers(&self) -> Infallible {
+        let node_api = &self.handler.fan_out.node_api;
+        let is_leaving = || self.state.is_leaving(&node_api.view());
+        let wait_for_answers = || async {
+            let mut has_logged = false;
+            while is_leaving() && self.has_waiting_caller().await {
+                if !std::mem::replace(&mut has_logged, true) {
+                    let limit_s = self.caller_wait.as_secs();
+                    info!(
+                        limit_s,
+                        "keeping the virtual IP while calls ring on its connections"
+                    );
+                }
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+
+        loop {
+            if !is_leaving() {
+                self.state.may_release.store(false, Ordering::Relaxed);
+            } else if !self.state.may_release.load(Ordering::Relaxed) {
+                // The address moves after a timeout too.
+                let _ = timeout(self.caller_wait, wait_for_answers()).await;
+                self.state
+                    .may_release
+                    .store(is_leaving(), Ordering::Relaxed);
+            }
+            sleep(REPORT_INTERVAL).await;
+        }
+    }
+
+    async fn has_waiting_caller(&self) -> bool {
+        let node_api = &self.handler.fan_out.node_api;
+        let shards = node_api
+            .query_shards(ControlRequest::HasWaitingCaller)
+            .await;
+        let is_waiting = |shard| matches!(shard, ControlResponse::HasWaitingCaller(true));
+        shards.into_iter().any(is_waiting)
     }
 
     /// Keeps one poller for each other member of `view`, and counts a report for each.
@@ -329,7 +393,8 @@ impl Server {
             Some(Unready::UnresponsiveShard)
         } else {
             // Without a successor, the remaining calls need the address to stay here.
-            (has_successor && self.state.is_leaving(view)).then_some(Unready::Draining)
+            let may_release = self.state.may_release.load(Ordering::Relaxed);
+            (has_successor && may_release).then_some(Unready::Draining)
         };
 
         let may_run = others(view).filter(|info| !view.is_finally_gone(info.id));

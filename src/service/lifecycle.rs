@@ -210,7 +210,8 @@ async fn run_node(
 
     let vip_reporter = config.virtual_ip.as_ref().map(|virtual_ip| {
         let address = virtual_ip.address;
-        VipReporter::start(&admin_handler, address, tcp_ports(&config.sip, address))
+        let tcp_ports = tcp_ports(&config.sip, address);
+        VipReporter::start(&admin_handler, address, tcp_ports, config.stop_timeout)
     });
 
     let hangup = signals.hangup.take();
@@ -256,7 +257,8 @@ async fn run_node(
     // The admin interface stays up to the end, so that the drain can be monitored.
     let handover = async {
         if let Some(reporter) = &vip_reporter {
-            reporter.release().await;
+            let status = "Stopping: moving the virtual IP once no call rings on its connections";
+            reporter.release(|| systemd::extend_stop(status)).await;
         }
 
         // The deadline depends on whether the node was draining before the stop.

@@ -5,11 +5,12 @@ import json
 import os
 import signal
 import time
+from functools import partial
 from pathlib import Path
 
-from agent import Agent
+from agent import Agent, beside
 from carrier import TimedCall
-from hosts import HERE, VIRTUAL, run, until
+from hosts import HERE, VIRTUAL, run, until, written
 from machine import Machine
 from office import VIP, Extension, Office, guide
 from vip_hosts import VipHosts, plug_in, set_port_ipv6, unplug
@@ -184,6 +185,71 @@ async def two_nodes(site):
         await until("the holder has run the command last", lambda one=holder: ran_last(one))
 
 
+async def leftover(site):
+    """A killed service and keepalived leave the address behind, and the next service removes it."""
+    vip = VipHosts(site)
+    await site.cluster(["alice"])
+    old = await vip.start_all()
+
+    main, _ = vip.keepalived_pids(old)
+    vip.services[old].send_signal(signal.SIGSTOP)
+    os.killpg(main, signal.SIGKILL)
+    vip.services[old].kill()
+    backup = next(node for node in site.nodes if node is not old)
+    await until("a backup notices", lambda: "without `callring vip`" in last_refusal(vip, backup))
+    assert vip.holds(old)
+
+    vip.start(old)
+    await until("the address is removed", lambda: not vip.holds(old), every=0.01)
+    await vip.settled()
+    await responds(VIRTUAL)
+
+
+async def conflict(site, address, prefix_length):
+    """The host of the switch stands for a foreign host."""
+    vip, site.six = VipHosts(site, address), ""
+    await site.cluster(["alice"], roles=["member"] * 2, virtual=False)
+
+    def preflight(node):
+        command = f"{site.binary} preflight --config {node.name}.toml --json || true"
+        return run(f"{' '.join(node.on_host)} {command}")
+
+    foreign = f"{address}/{prefix_length} dev switch" + (" nodad" if ":" in address else "")
+    mac = json.loads(run("ip -json link show switch"))[0]["address"]
+    assert "already uses" not in preflight(site.nodes[0])
+    run(f"ip address add {foreign}")
+    assert f"another host ({mac} on" in preflight(site.nodes[0])
+
+    holder = await vip.start_all()
+    await until("the holder warns", lambda: "another host also uses" in vip.log(holder))
+    assert mac in vip.log(holder) and mac in preflight(holder)
+
+    run(f"ip address del {foreign.removesuffix(' nodad')}")
+    await until("the conflict has ended", lambda: "conflict over" in vip.log(holder))
+    assert not any("already uses" in preflight(node) for node in site.nodes)
+
+
+async def planned_move(site):
+    """A drain keeps the address while a call rings on a connection to it."""
+    vip = VipHosts(site)
+    site.stop_timeout_s = 60
+    await site.cluster(["alice", "bob"])
+    holder = await vip.start_all()
+    callee = await Agent("bob", "tcp", lambda: [VIRTUAL]).register()
+    caller = await Agent("alice", "tcp", lambda: [VIRTUAL]).register()
+    callee.answers = False
+
+    answer = beside(caller.call("sip:bob@example.com"))
+    ringing = await callee.call_for("bob")
+    beside(holder.command("drain"))
+    await until("the node waits", lambda: "keeping the virtual IP" in written(holder.name))
+    assert vip.holds(holder)
+
+    ringing.accept(ringing.heard[0])
+    await answer
+    await vip.successor(holder)
+
+
 async def problems(site):
     machine = await Machine(1).boot(site)
     options = "--config /etc/callring/callring.toml"
@@ -282,6 +348,10 @@ async def hand_written(site):
 SCENES = {
     "full-vip-moves": moves,
     "full-vip-two-nodes": two_nodes,
+    "full-vip-leftover": leftover,
+    "full-vip-conflict": partial(conflict, address=VIRTUAL, prefix_length=32),
+    "full-vip-conflict-ipv6": partial(conflict, address="fd00::50", prefix_length=64),
+    "full-vip-planned-move": planned_move,
     "full-vip-problems": problems,
     "full-vip-hand-written": hand_written,
 }

@@ -75,6 +75,9 @@ pub enum ControlRequest {
     /// Checks that the shard responds.
     #[doc(hidden)]
     Ping,
+    /// Returns whether a caller waits for its answer on a connection to a virtual IP.
+    #[doc(hidden)]
+    HasWaitingCaller,
 }
 
 /// What decides whether a list that was collected from the members is complete.
@@ -192,6 +195,9 @@ pub enum ControlResponse {
     /// For [`ControlRequest::Ping`].
     #[doc(hidden)]
     Pong,
+    /// For [`ControlRequest::HasWaitingCaller`].
+    #[doc(hidden)]
+    HasWaitingCaller(bool),
 }
 
 /// The state of a call, as `callring calls` shows it.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use callring_app::{Apps, FlowLost, PeerTable};
 use callring_base::flow::Flow;
-use callring_base::ids::{CallId, MemberId};
+use callring_base::ids::{CallId, MemberId, shard_of};
 use callring_base::map::KeyedState;
 use callring_base::quota::Quotas;
 use callring_base::rng::{self, Rng};
@@ -309,6 +309,7 @@ impl ShardContext {
                 }
             }
             Ok((_, Frame::Logins(report))) => self.admission().on_member_logins(report, now),
+            Ok((_, Frame::PeerConnection(message))) => self.distribute_peer_connection(message),
             Ok((address, frame)) => self.cluster.on_frame(from, session, address, frame, now),
             Err(error) => {
                 self.stats.frames_bad += 1;
@@ -370,6 +371,40 @@ impl ShardContext {
                 unsaid: unsent,
             };
             self.send_signal(call.call, lost.body(), now);
+        }
+    }
+
+    /// Sends a search for a peer's connection, or its result, to a member that can read it.
+    pub(crate) fn send_peer_connection(&mut self, to: MemberId, message: wire::PeerConnection) {
+        if to == self.node.me() {
+            return self.distribute_peer_connection(message);
+        }
+
+        let info = self.node.view.member(to);
+        if info.is_some_and(|info| !info.meta.version.starts_with("0.1.")) {
+            let address = wire::Address {
+                from_shard: self.node.shard,
+                to_shard: 0,
+            };
+            let frame = Frame::PeerConnection(message);
+            self.outbox.send_frame(to, address, &frame);
+        }
+    }
+
+    /// Passes a search to every shard of this node, and a result to the shard of its call.
+    fn distribute_peer_connection(&mut self, message: wire::PeerConnection) {
+        let shards = match &message {
+            wire::PeerConnection::Search(_) => 0..=self.node.shards - 1,
+            wire::PeerConnection::Found { key, .. } => {
+                let shard = shard_of(key.position, self.node.shards);
+                shard..=shard
+            }
+        };
+
+        let message = Arc::new(message);
+        for shard in shards {
+            let input = Input::PeerConnection(Arc::clone(&message));
+            self.outbox.push(forward(shard, input));
         }
     }
 

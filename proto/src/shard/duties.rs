@@ -46,11 +46,18 @@ impl Duties {
     }
 
     pub(crate) fn next_deadline(&self, cx: &ShardContext) -> Option<Instant> {
+        let next_request = if cx.transport.holders.is_holder_awaited() {
+            cx.transport.holders.election_deadline()
+        } else {
+            earliest([
+                self.pings.next_deadline(),
+                cx.peers.next_probe(),
+                self.trunks.next_deadline(),
+            ])
+        };
         earliest([
             self.startup.until,
-            self.pings.next_deadline(),
-            cx.peers.next_probe(),
-            self.trunks.next_deadline(),
+            next_request,
             self.schedules.next_deadline(),
         ])
     }
@@ -60,10 +67,28 @@ impl Duties {
         if self.startup.until.is_some() {
             self.reassign(cx, now);
         }
-        self.pings.on_timeout(cx, now);
-        send_timeout_probes(cx, now);
-        self.trunks.on_timeout(cx, now);
+
+        // A trunk would bind to the node's own address (SIP.md S6.1).
+        if !cx.transport.holders.is_holder_awaited() {
+            self.pings.on_timeout(cx, now);
+            send_timeout_probes(cx, now);
+            self.trunks.on_timeout(cx, now);
+        }
         self.schedules.on_timeout(cx, now);
+    }
+
+    /// Advances the wait for the holder of a virtual IP. That wait counts only while the reports of
+    /// the other members can arrive.
+    pub(crate) fn await_holder(&self, cx: &mut ShardContext, now: Instant) {
+        let may_miss_reports = || {
+            let connectivity = cx.cluster.connectivity();
+            self.startup.until.is_some()
+                || !cx.node.view.awaited().is_empty()
+                || connectivity.is_aside()
+                || connectivity.is_in_minority()
+                || connectivity.may_be_split()
+        };
+        cx.transport.holders.await_election(may_miss_reports, now);
     }
 
     /// Handles a peer's response to the OPTIONS or REGISTER that `position` identifies.

@@ -6,6 +6,7 @@
 mod callers;
 mod duties;
 mod failures;
+mod peer_connections;
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

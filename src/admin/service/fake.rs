@@ -163,6 +163,7 @@ fn shard(name: &str, request: &ControlRequest) -> ControlResponse {
         }
         ControlRequest::Ping => ControlResponse::Pong,
         ControlRequest::Outage(_) => ControlResponse::Outage(None),
+        ControlRequest::HasWaitingCaller => ControlResponse::HasWaitingCaller(false),
         ControlRequest::Ban { seconds, .. } => ControlResponse::Banned(*seconds > 0),
         ControlRequest::OriginateOnce { .. } => {
             ControlResponse::OriginatedOnce(Err(OriginateError::NotAcceptingCalls))

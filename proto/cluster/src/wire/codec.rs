@@ -208,6 +208,7 @@ kinds! {
     55 => SilenceReply;
     56 => Abstention;
     64 => Logins;
+    65 => PeerConnection;
 }
 
 /// Decodes one whole frame.

@@ -110,7 +110,8 @@ impl Forwarded {
             | Frame::Isolated(_)
             | Frame::Missed(_)
             | Frame::Bans(_)
-            | Frame::Logins(_) => false,
+            | Frame::Logins(_)
+            | Frame::PeerConnection(_) => false,
             _ => true,
         };
         is_allowed.then_some((address, frame))

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::logins::LoginReport;
 use super::named_record::{MergeAck, MergeRequest};
+use super::peer_connection::PeerConnection;
 use super::record::{Members, Record};
 use super::relay::{Egress, NotOwner, Relay, SignalAnswer};
 use super::setup::{
@@ -51,6 +52,8 @@ pub enum Frame {
     Bans(Bans),
     /// Failed logins, and the endpoints that are exempt from the resulting blocks.
     Logins(LoginReport),
+    /// Searches for a peer's new connection, or reports it.
+    PeerConnection(PeerConnection),
     /// Asks the successor to take over a call whose owner is silent.
     TakeOver(TakeOver),
     /// Claims ownership of a call.

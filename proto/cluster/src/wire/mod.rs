@@ -10,6 +10,7 @@ mod frame;
 mod hello;
 mod logins;
 mod named_record;
+mod peer_connection;
 mod record;
 mod relay;
 mod setup;
@@ -24,6 +25,7 @@ pub use frame::{
 pub use hello::{Greeting, HELLO_HEAD_BYTES, Hello, HelloRefusal};
 pub use logins::{LoginEndpoint, LoginEvent, LoginFailure, LoginReport};
 pub use named_record::{MergeAck, MergeRequest};
+pub use peer_connection::{ConnectionSearch, PeerConnection};
 pub(crate) use record::PLACEHOLDER_OWNER;
 pub use record::{Ending, Lease, Members, Record};
 pub use relay::{Egress, NotOwner, Relay, RelayPayload, SignalAnswer};

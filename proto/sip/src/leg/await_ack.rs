@@ -58,9 +58,18 @@ pub(super) struct Pending2xx {
     misrouted: AckMisrouted,
     /// Set if the peer has reconnected, which shortens the wait.
     reconnect: Option<ReconnectStep>,
-    /// This state was restored from a snapshot. The member that sent the 2xx may have received its
-    /// ACK after that snapshot was taken.
-    is_inherited: bool,
+    origin: Origin,
+}
+
+/// Which member has first sent a 2xx, and whether the peer may have received it from there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// This member has sent it.
+    Local,
+    /// A previous owner has sent it, and may have received the ACK after its last snapshot.
+    Inherited,
+    /// A previous owner had no connection for it, and the caller has not reconnected since.
+    Undelivered,
 }
 
 impl Pending2xx {
@@ -85,7 +94,12 @@ impl Pending2xx {
             Some(ReconnectStep::Retransmit(_)) | None => {}
         }
 
-        let may_have_missed_ack = self.reconnect.is_some() || was_suspended || self.is_inherited;
+        let may_have_missed_ack = self.reconnect.is_some()
+            || match self.origin {
+                Origin::Local => was_suspended,
+                Origin::Inherited => true,
+                Origin::Undelivered => false,
+            };
         if timed_out && may_have_missed_ack && self.misrouted == AckMisrouted::No {
             self.misrouted = AckMisrouted::Maybe;
         }
@@ -152,7 +166,7 @@ impl AckWait {
             flow: sent.flow,
             machine: UnackedSuccess::new(sent.response, now),
             misrouted: AckMisrouted::No,
-            is_inherited: false,
+            origin: Origin::Local,
             reconnect: matches!(self, Self::CallerReconnected)
                 .then(|| ReconnectStep::Probe(after(now, PROBE_AFTER))),
         });
@@ -177,6 +191,12 @@ impl AckWait {
     /// The waiting 2xx, to replay for a retransmitted INVITE.
     pub(super) fn response(&self) -> Option<&Bytes> {
         self.pending()?.machine.response()
+    }
+
+    /// Whether the waiting 2xx is [`Origin::Undelivered`].
+    pub(super) fn is_undelivered(&self) -> bool {
+        self.pending()
+            .is_some_and(|pending| pending.origin == Origin::Undelivered)
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -222,6 +242,9 @@ impl AckWait {
         {
             pending.flow = flow.clone();
             pending.reconnect = is_inbound(flow).then_some(ReconnectStep::Retransmit(now));
+            if is_inbound(flow) && pending.origin == Origin::Undelivered {
+                pending.origin = Origin::Inherited;
+            }
         }
     }
 
@@ -330,7 +353,11 @@ impl AckWait {
     }
 
     /// Restores the wait. `snapshot_at` is the time of the snapshot on this node's clock.
-    pub(super) fn restore(snapshot: Option<UnackedTxSnapshot>, snapshot_at: Instant) -> Self {
+    pub(super) fn restore(
+        snapshot: Option<UnackedTxSnapshot>,
+        origin: Origin,
+        snapshot_at: Instant,
+    ) -> Self {
         snapshot.map_or(Self::Idle, |snapshot| {
             Self::Waiting(Pending2xx {
                 cseq: snapshot.cseq,
@@ -338,7 +365,7 @@ impl AckWait {
                 machine: UnackedSuccess::restore(&snapshot.machine, snapshot_at),
                 misrouted: AckMisrouted::No,
                 reconnect: None,
-                is_inherited: true,
+                origin,
             })
         })
     }

@@ -47,6 +47,8 @@ struct FlowLost {
     /// The connection was not reported as closed. It only counts as lost because the cluster member
     /// that holds it seems to have failed, and that member may yet return.
     is_presumed: bool,
+    /// The peer is a caller, and its INVITE had no final response at the loss.
+    is_before_answer: bool,
 }
 
 /// Tracks the loss of the peer's connection. `lost` is `None` while no connection is lost.
@@ -81,6 +83,7 @@ impl FlowRecovery {
                 attempts: 0,
                 grace_used: false,
                 is_presumed: false,
+                is_before_answer: false,
             })
         });
     }
@@ -97,6 +100,17 @@ impl FlowRecovery {
 
     pub(super) fn is_presumed(&self) -> bool {
         self.lost.as_ref().is_some_and(|lost| lost.is_presumed)
+    }
+
+    pub(super) fn set_before_answer(&mut self) {
+        if let Some(lost) = &mut self.lost {
+            lost.is_before_answer = true;
+        }
+    }
+
+    /// Whether a caller has been disconnected since before its answer.
+    pub(super) fn is_before_answer(&self) -> bool {
+        self.lost.as_ref().is_some_and(|lost| lost.is_before_answer)
     }
 
     /// Waits another second for an unanswered caller whose time to reconnect has run out. Otherwise

@@ -12,7 +12,7 @@ use callring_base::time::Instant;
 use serde::{Deserialize, Serialize};
 
 use super::Leg;
-use super::await_ack::{AckWait, UnackedTxSnapshot};
+use super::await_ack::{AckWait, Origin, UnackedTxSnapshot};
 use super::client_transaction::{ClientTx, ClientTxSnapshot, InviteTxSnapshot, RequestPurpose};
 use super::client_transactions::ClientTransactions;
 use super::dialler::DialState;
@@ -31,7 +31,7 @@ use crate::dialog::Dialog;
 use crate::dialog::offer::Negotiation;
 use crate::dialog::session_timer::SessionTimer;
 use crate::effect::{EndCause, RequestId};
-use crate::stored::min_se;
+use crate::stored::{min_se, undelivered};
 use crate::transaction::key::ClientKey;
 use crate::transaction::timer::Remaining;
 
@@ -73,7 +73,8 @@ pub struct LegSnapshotExt {
     dialing: Option<DialState<Remaining>>,
     /// The IDs of the snapshot's server transactions, in the same order.
     requests: Vec<RequestId>,
-    /// The application's labels for its requests. It also holds the [`min_se`].
+    /// The application's labels for its requests. It also holds the [`min_se`] and the
+    /// [`undelivered`] mark.
     marks: Vec<(ClientKey, u32)>,
     /// The last ID assigned to a server transaction.
     last_request: u32,
@@ -143,6 +144,9 @@ impl Leg {
         if let Some(seconds) = session.raised_min_se() {
             min_se::write(seconds, &mut marks);
         }
+        if self.has_undelivered_answer() {
+            undelivered::write(&mut marks);
+        }
 
         let purposes = non_invites
             .filter(|client| client.purpose != RequestPurpose::App)
@@ -171,6 +175,13 @@ impl Leg {
         }
     }
 
+    /// Whether the caller has been disconnected since before our 2xx.
+    fn has_undelivered_answer(&self) -> bool {
+        let up = self.lifecycle.up();
+        (self.is_unacked() && self.recovery.is_before_answer())
+            || up.is_some_and(|up| up.unacked.is_undelivered())
+    }
+
     /// Restores a leg. `snapshot_at` is the time of the snapshot on this node's clock.
     #[must_use]
     pub fn restore(snapshot: LegSnapshot, extra: LegSnapshotExt, snapshot_at: Instant) -> Self {
@@ -188,10 +199,15 @@ impl Leg {
             notifies: extra.notifies,
         };
 
+        let origin = if undelivered::read(&extra.marks) {
+            Origin::Undelivered
+        } else {
+            Origin::Inherited
+        };
         let lifecycle = match snapshot.ended {
             Some(cause) => Lifecycle::ended(cause),
             None => Lifecycle::Up(ActiveState {
-                unacked: AckWait::restore(snapshot.unacked, snapshot_at),
+                unacked: AckWait::restore(snapshot.unacked, origin, snapshot_at),
                 refresher: Refresher::restore(session),
                 pracks: Pracks::restore(&extra.pracks, snapshot_at),
                 teardown: Teardown::restore(snapshot.bye_after_ack),

@@ -5,3 +5,4 @@
 
 mod bindings;
 pub(crate) mod min_se;
+pub(crate) mod undelivered;

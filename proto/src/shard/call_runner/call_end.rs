@@ -11,6 +11,7 @@ use callring_sip::leg::Leg;
 
 use super::CallRunner;
 use crate::io::{CallEnd, Output};
+use crate::shard::call_state::remote_party;
 use crate::shard::call_state::{CallAges, Delivery, from_and_to, uri_of};
 use crate::shard::cdr_queue::sink_bits;
 use crate::shard::common::QueuedCdr;
@@ -41,15 +42,16 @@ impl CallRunner<'_> {
             .call
             .sip
             .legs()
-            .find_map(|(_, leg)| leg.missed_message());
-        let reason = match missed {
-            Some("ACK") => Reason::NoAck,
-            Some(_) => Reason::SessionExpired,
+            .find_map(|(_, leg)| Some((leg, leg.missed_message()?)));
+        let outcome = match missed {
+            Some((leg, "ACK")) if leg.is_disconnected() => {
+                Reason::ConnectionLost.by(remote_party(leg))
+            }
+            Some((_, "ACK")) => Reason::NoAck.by(EndedBy::Callring),
+            Some(_) => Reason::SessionExpired.by(EndedBy::Callring),
             None => return,
         };
-        self.call
-            .accounting
-            .note_cause(None, reason.by(EndedBy::Callring));
+        self.call.accounting.note_cause(None, outcome);
     }
 
     /// Updates the accounting of a call that has run to completion. Returns whether the call has

@@ -188,10 +188,8 @@ pub(super) fn is_same_source(dialog_flow: &Flow, flow: &Flow) -> bool {
 fn address_change(cx: &ShardContext, dialog_flow: &Flow, flow: &Flow) -> AddressChange {
     let quotas = cx.quotas();
     let Some(peer) = cx.peer_of(dialog_flow) else {
-        let listener = cx
-            .transport
-            .equivalent_listener_index(dialog_flow)
-            .unwrap_or_default();
+        let listener = cx.transport.equivalent_listener(dialog_flow);
+        let listener = cx.transport.position(listener).unwrap_or_default();
         let is_pinned = quotas.is_some_and(|quotas| !quotas.unpinned.contains(&listener));
         return if is_pinned {
             AddressChange::IfOldAddressSilent

@@ -2,16 +2,18 @@
 //! follows its UA's registrations, resolves a next hop that is a host name, fails over to another
 //! server, and replaces a local address that has gone.
 //!
-//! A UA that has lost its connection can be found in three ways. We connect to it, if it has named
-//! an address that we may use. It sends a request or response over a new connection. Or it
-//! registers again, which the owner of its bindings reports to this call (F4.2). Until one of these
-//! happens, the leg's own requests wait.
+//! A UA that has lost its connection can be found in four ways. We connect to it, if it has named
+//! an address that we may use. It sends a request or response of this call over a new connection.
+//! It is a peer, and sends any request over a new connection (F5.5). Or it registers again, which
+//! the owner of its bindings reports to this call (F4.2). Until one of these happens, the leg's own
+//! requests wait.
 
 use callring_app::Binding;
-use callring_base::flow::Flow;
+use callring_base::flow::{Flow, FlowId};
 use callring_base::ids::CallId;
 use callring_base::sort::DynSort as _;
 use callring_base::time::Instant;
+use callring_cluster::wire::{ConnectionSearch, PeerConnection};
 use callring_sip::call::SipCall;
 use callring_sip::dialog::{DialogState, is_session_refresh};
 use callring_sip::effect::LegId;
@@ -63,17 +65,19 @@ impl FlowRepair<'_> {
 
         let downtime = leg.recovery().lost_for(now);
         let is_refresh = leg.dialog().matches(&request) && is_session_refresh(request.method());
-        let refresh = is_refresh.then(|| request.clone());
+        let is_repeated_invite =
+            *request.method() == Method::Invite && self.sip.has_transaction(&request);
+        let evidence = (is_refresh || is_repeated_invite).then(|| request.clone());
         self.sip.on_request(request, flow, now);
 
         let leg = self.sip.leg(id);
         let has_moved = leg.is_some_and(|leg| leg.dialog().flow == *flow);
         if has_moved {
             self.cx.stats.count_reconnect("request", downtime);
-        } else if let Some(refresh) = refresh {
-            // The leg has rejected the refresh, as in a glare, so the dialog has not moved with it.
-            // The request still shows where the UA is connected now.
-            self.adopt_connection(id, &refresh, flow, now);
+        } else if let Some(request) = evidence {
+            // The leg has absorbed the request, or rejected it as in a glare, so the dialog has not
+            // moved with it. The request still shows where the UA is connected now.
+            self.adopt_connection(id, &request, flow, now);
         }
     }
 
@@ -220,14 +224,64 @@ impl FlowRepair<'_> {
             leg.set_replacement_flow(replacement, now);
             // A UA often does not listen at its Contact. Its next REGISTER is more reliable.
             self.watch_registration(id, now);
+            self.search_peer_connection(id);
         }
+    }
+
+    /// Returns the search for a new connection of the leg's UA, if that is a peer with a live
+    /// transaction (FLOWS.md F5.5). The address of any other UA may be that of a NAT.
+    fn connection_search(&self, id: LegId) -> Option<ConnectionSearch> {
+        let leg = self.sip.leg(id)?;
+        let lost = &leg.dialog().flow;
+        if self.is_user_leg(id) || lost.is_ours() || lost.transport().is_web() {
+            return None;
+        }
+
+        self.cx.peer_of(lost)?;
+        Some(ConnectionSearch {
+            key: self.key,
+            owner: self.cx.node.me(),
+            lost: lost.clone(),
+            sent_by: leg.peer_sent_by()?.to_owned(),
+        })
+    }
+
+    /// Asks every member for a new connection of the leg's peer.
+    fn search_peer_connection(&mut self, id: LegId) {
+        let Some(search) = self.connection_search(id) else {
+            return;
+        };
+
+        // The peer does not reconnect while its end of the old connection is open.
+        if self.cx.flows(self.key).is_connection_unusable(&search.lost) {
+            self.cx.sender().request_reset(&search.lost, Some(self.key));
+        }
+        for member in Vec::from_iter(self.cx.node.view.live().map(|info| info.id)) {
+            let message = PeerConnection::Search(search.clone());
+            self.cx.send_peer_connection(member, message);
+        }
+    }
+
+    /// Moves the legs that have lost the connection `lost` to the peer's connection `flow`.
+    pub(crate) fn follow_peer(&mut self, lost: FlowId, flow: &Flow, now: Instant) {
+        for leg in self.sip.legs_mut() {
+            if leg.is_disconnected() && leg.dialog().flow.id() == Some(lost) {
+                let downtime = leg.recovery().lost_for(now);
+                self.cx.stats.count_reconnect("request", downtime);
+                leg.move_to_peer_connection(flow, now);
+            }
+        }
+    }
+
+    fn is_user_leg(&self, id: LegId) -> bool {
+        self.user.is_some_and(|(user_leg, _)| *user_leg == id)
     }
 
     /// Returns the connection that we may open for a leg's pending responses (RFC 3261 18.2.2). The
     /// UA of an authenticated user gets none. It reconnects by itself, and may drop a ringing call
     /// when it does.
     fn response_connection(&self, id: LegId) -> Option<Flow> {
-        if self.user.is_some_and(|(user_leg, _)| *user_leg == id) {
+        if self.is_user_leg(id) {
             return None;
         }
 
@@ -363,8 +417,9 @@ impl FlowRepair<'_> {
     }
 
     /// Gives up the connection of a caller that waits for its answer, if the virtual IP has left
-    /// that connection's silent member and we can connect to the caller (FLOWS.md F5.3). Such a
-    /// caller sends nothing, so its answer would otherwise wait until the member is declared down.
+    /// that connection's silent member and another connection may reach the caller (FLOWS.md F5.3).
+    /// Such a caller sends nothing in this call, so its answer would otherwise wait until the
+    /// member is declared down.
     fn presume_caller_lost(&mut self, now: Instant) {
         let id = self.sip.first_id();
         let leg = self.sip.first();
@@ -374,7 +429,7 @@ impl FlowRepair<'_> {
             && flows
                 .virtual_ip()
                 .has_left_silent_member(&leg.dialog().flow)
-            && self.response_connection(id).is_some();
+            && (self.response_connection(id).is_some() || self.connection_search(id).is_some());
 
         if is_lost && let Some(leg) = self.sip.leg_mut(id) {
             let lost = leg.dialog().flow.id();

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use callring_app::internal_dialog::is_internal;
 use callring_app::{Event, Signal};
 use callring_base::error::{SignalError, SignalRejection};
-use callring_base::flow::Flow;
+use callring_base::flow::{Flow, FlowId};
 use callring_base::ids::CallId;
 use callring_base::limits::HELD_OUTPUTS_PER_CALL_MAX;
 use callring_base::reason::{EndedBy, Reason};
@@ -374,6 +374,20 @@ impl CallsHandler<'_> {
 
         self.drive(key, Trigger::Input, now);
         refusal.map_or(Ok(()), |reason| Err(SignalError::Refused(reason)))
+    }
+
+    /// Moves a call from a peer's `lost` connection to the one that a search has found.
+    pub(crate) fn on_peer_reconnected(
+        &mut self,
+        key: CallId,
+        lost: FlowId,
+        flow: &Flow,
+        now: Instant,
+    ) {
+        if let Some(mut runner) = self.runner(key) {
+            runner.flow_repair().follow_peer(lost, flow, now);
+            self.drive(key, Trigger::Input, now);
+        }
     }
 
     /// Runs a call's expired timers.

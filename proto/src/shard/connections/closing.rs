@@ -130,6 +130,7 @@ impl ConnectionTable {
         let state = self.open.get_mut(&number)?;
         let flow = state.inbound_flow.clone()?;
         state.drain = DrainState::Closed;
+        self.peers.on_closed(&flow);
         Some(ClosedConnection {
             flow,
             calls: state.take_calls(),

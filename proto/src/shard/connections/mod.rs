@@ -14,6 +14,7 @@
 
 mod closing;
 mod drain;
+mod peer_connections;
 mod state;
 mod transaction;
 mod transaction_table;
@@ -32,6 +33,7 @@ use callring_sip::method::Method;
 
 use self::closing::{CHECK_INTERVAL, SoleConnection};
 use self::drain::DrainPacer;
+use self::peer_connections::PeerConnections;
 pub(crate) use self::state::AffectedCall;
 use self::state::{ConnectionState, DrainState};
 use self::transaction::DisconnectOutcome;
@@ -85,6 +87,7 @@ pub(crate) struct ConnectionTable {
     sole_connections: Vec<SoleConnection>,
     /// The users that have registered over these connections.
     pub(crate) logins: ConnectionLogins,
+    pub(crate) peers: PeerConnections,
 }
 
 impl ConnectionTable {
@@ -95,6 +98,7 @@ impl ConnectionTable {
             drain: DrainPacer::new(move_rate),
             sole_connections: Vec::new(),
             logins: ConnectionLogins::default(),
+            peers: PeerConnections::default(),
             open: BTreeMap::new(),
             transactions: TransactionTable::new(hasher),
         }
@@ -115,7 +119,18 @@ impl ConnectionTable {
             self.transactions.next_deadline(),
             check,
             self.drain.next_deadline(),
+            self.peers.next_deadline(),
         ])
+    }
+
+    /// Returns whether an INVITE waits for its final response on an inbound connection to an
+    /// address of cluster scope.
+    pub(crate) fn has_waiting_caller(&self, cx: &ShardContext) -> bool {
+        self.transactions.unanswered_invites().any(|flow| {
+            self.is_open(flow)
+                && cx.transport.has_shared_address()
+                && !cx.transport.bypasses_shared_address(flow)
+        })
     }
 
     pub(crate) fn on_opened(&mut self, cx: &ShardContext, flow: &Flow, now: Instant) {
@@ -155,6 +170,7 @@ impl ConnectionTable {
         self.sole_connections
             .retain(|sole| sole.flow.id() != flow.id());
         self.logins.forget(flow);
+        self.peers.on_closed(flow);
 
         let Some(mut state) = flow.id().and_then(|id| self.open.remove(&id.number)) else {
             return Vec::new();
@@ -217,6 +233,15 @@ impl ConnectionTable {
             self.mark_proven_if_call_accepted(cx, flow, message);
         }
         self.logins.on_request(&cx.auth, &cx.ids, message, flow);
+
+        if message.is_request()
+            && let Some(state) = self.state_of(flow)
+            && state.is_inbound()
+            && state.drain != DrainState::Closed
+            && !std::mem::replace(&mut state.has_request, true)
+        {
+            self.peers.on_first_request(cx, flow, message);
+        }
 
         self.transactions.on_received(cx, flow, message, now)
     }
@@ -378,11 +403,25 @@ impl ConnectionTable {
 
     /// Returns the messages whose redelivery is due.
     pub(crate) fn take_due(&mut self, now: Instant) -> Vec<Redelivery> {
-        self.transactions.take_due(now, |flow, expired| {
-            if let Some(state) = flow.id().and_then(|id| self.open.get_mut(&id.number)) {
-                state.requests.remove(&expired);
+        self.peers.expire(now);
+
+        let mut expired = Vec::new();
+        let is_open = |flow: &Flow| {
+            flow.id()
+                .is_some_and(|id| self.open.contains_key(&id.number))
+        };
+        let due = self
+            .transactions
+            .take_due(now, is_open, |flow, transaction| {
+                expired.extend(flow.id().map(|id| (id.number, transaction)));
+            });
+
+        for (number, transaction) in expired {
+            if let Some(state) = self.open.get_mut(&number) {
+                state.requests.remove(&transaction);
             }
-        })
+        }
+        due
     }
 
     // ---- backpressure ----

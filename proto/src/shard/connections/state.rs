@@ -35,6 +35,8 @@ pub(super) struct ConnectionState {
     /// Whether the connection has carried a call or a registration. When the node runs out of
     /// capacity, it closes unproven connections first (FLOWS.md F9).
     pub(super) is_proven: bool,
+    /// Whether the remote end has sent a request.
+    pub(super) has_request: bool,
     /// The most recent calls on the connection that are not known to have ended.
     pub(super) calls: VecDeque<Locator>,
     /// The most recent users that registered over it.

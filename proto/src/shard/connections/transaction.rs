@@ -79,6 +79,7 @@ enum ResponseState {
 pub(super) struct StreamTransaction {
     pub(super) flow: Flow,
     role: Role,
+    is_invite: bool,
     /// The UA's latest message. Empty if there is none or the owner has processed it.
     pub(super) received: Bytes,
     /// When that message is next redelivered.
@@ -97,14 +98,12 @@ pub(super) struct StreamTransaction {
 
 impl StreamTransaction {
     fn new(flow: &Flow, role: Role, method: &Method, now: Instant) -> Self {
-        let lifetime = if *method == Method::Invite {
-            INVITE_LIFETIME
-        } else {
-            T1_X64
-        };
+        let is_invite = *method == Method::Invite;
+        let lifetime = if is_invite { INVITE_LIFETIME } else { T1_X64 };
         Self {
             flow: flow.clone(),
             role,
+            is_invite,
             received: Bytes::new(),
             retransmit: None,
             redeliver_until: now + T1_X64,
@@ -156,6 +155,19 @@ impl StreamTransaction {
                 status < 200 || (status >= 300 && !acked && self.retransmit.is_some())
             }
         }
+    }
+
+    /// Returns whether this is an INVITE from the UA that has no final response yet.
+    pub(super) fn is_unanswered_invite(&self) -> bool {
+        self.is_invite && matches!(self.role, Role::Server { .. }) && self.is_open()
+    }
+
+    /// Returns whether this is an INVITE from the UA that has reached its call.
+    pub(super) fn is_proceeding_invite(&self) -> bool {
+        let Role::Server { last_response, .. } = self.role else {
+            return false;
+        };
+        self.is_invite && matches!(last_response, ResponseState::Provisional(_))
     }
 
     /// Handles a further message from the UA. Returns whether to deliver it now.

@@ -129,6 +129,14 @@ impl TransactionTable {
             .map(|transaction| &transaction.flow)
     }
 
+    /// Returns the connection of each INVITE from a UA that has no final response yet.
+    pub(super) fn unanswered_invites(&self) -> impl Iterator<Item = &Flow> {
+        self.transactions
+            .values()
+            .filter(|transaction| transaction.is_unanswered_invite())
+            .map(|transaction| &transaction.flow)
+    }
+
     /// Handles a UA's message. Returns whether to deliver it now; otherwise it is queued. A request
     /// that exceeds a limit of the table is delivered once, without being tracked.
     pub(super) fn on_received(
@@ -258,6 +266,7 @@ impl TransactionTable {
     pub(super) fn take_due(
         &mut self,
         now: Instant,
+        is_open: impl Fn(&Flow) -> bool,
         mut on_expired: impl FnMut(&Flow, TransactionId),
     ) -> Vec<Redelivery> {
         let mut redeliver = Vec::new();
@@ -283,7 +292,9 @@ impl TransactionTable {
                 continue;
             }
 
-            if transaction.poll_redelivery(now) {
+            // A copy of an INVITE would direct its responses back to the closed connection.
+            let is_obsolete = transaction.is_proceeding_invite() && !is_open(&transaction.flow);
+            if transaction.poll_redelivery(now) && !is_obsolete {
                 redeliver.push(redelivery(transaction));
             }
             self.schedule(id);

@@ -68,6 +68,9 @@ impl Shard {
                 ControlResponse::Banned(self.cx.admission().apply_operator_ban(net, seconds, now))
             }
             ControlRequest::Coverage(nodes) => ControlResponse::Coverage(self.coverage(nodes, now)),
+            ControlRequest::HasWaitingCaller => {
+                ControlResponse::HasWaitingCaller(self.connections.has_waiting_caller(&self.cx))
+            }
             ControlRequest::Outage(node) => {
                 // A shard without records sends no heartbeats, and would not notice a failure.
                 let cluster = &mut self.cx.cluster;

@@ -25,6 +25,7 @@ use callring_base::task::TaskRun;
 use callring_base::time::{Duration, Instant};
 use callring_cluster::Sabotage;
 use callring_cluster::recovery::{AssessedRecord, RecoveryCounts};
+use callring_cluster::wire::PeerConnection;
 use callring_cluster::wire::Record;
 use callring_sip::digest::Login;
 use callring_sip::locator::Sealer;
@@ -483,6 +484,7 @@ impl Shard {
             Input::FreeMemory(bytes) => self.cx.admission_state.free_bytes = bytes,
             Input::Ban(ban) => self.cx.admission().on_ban(ban, now),
             Input::Logins(report) => self.cx.admission().on_logins(&report, now),
+            Input::PeerConnection(message) => self.on_peer_connection(&message, now),
             Input::Counts(counts) => self.calls.on_counts(&counts),
             Input::VirtualIpAcquired(listener) => {
                 self.cx.sender().on_address_arrived(listener, now);
@@ -510,6 +512,7 @@ impl Shard {
         self.cdrs.on_timeout(&mut self.cx, now);
         self.cx.cluster.on_timeout(now);
         self.cx.dns.on_timeout(now);
+        self.duties.await_holder(&mut self.cx, now);
         if !self.is_cut_off() {
             self.duties.on_timeout(&mut self.cx, now);
         }
@@ -592,11 +595,19 @@ impl Shard {
                     continue;
                 }
                 Some(Output::Sip { mut flow, bytes }) => {
-                    flow.listener = self.cx.transport.current_listener(&flow);
+                    flow.listener = self.cx.transport.equivalent_listener(&flow);
                     return Some(Output::Sip { flow, bytes });
                 }
                 Some(Output::Task(run)) if run.task.name == shared_record::FUNCTION => {
                     self.start_shared_op(&run, now);
+                    continue;
+                }
+                Some(Output::Forward {
+                    shard,
+                    input: Input::PeerConnection(message),
+                    ..
+                }) if shard == self.cx.node.shard => {
+                    self.on_peer_connection(&message, now);
                     continue;
                 }
                 None => {}
@@ -747,6 +758,17 @@ impl Shard {
         }
         for call in self.connections.on_closed(&mut self.cx, flow, cause) {
             self.report_flow_lost(call, flow, now);
+        }
+    }
+
+    fn on_peer_connection(&mut self, message: &PeerConnection, now: Instant) {
+        match message {
+            PeerConnection::Search(search) => {
+                self.connections.peers.on_search(&mut self.cx, search, now);
+            }
+            PeerConnection::Found { key, lost, flow } => {
+                self.calls().on_peer_reconnected(*key, *lost, flow, now);
+            }
         }
     }
 

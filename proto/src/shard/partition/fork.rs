@@ -381,8 +381,12 @@ impl Branch {
 
     fn end_rank(&self) -> EndRank {
         let end = self.call.accounting.end;
-        let is_regular =
-            |end: MainLegEnd| !matches!(end.outcome.reason, Reason::DialogLost | Reason::NoAck);
+        let is_regular = |end: MainLegEnd| match end.outcome.reason {
+            Reason::DialogLost | Reason::NoAck => false,
+            // After the answer, this is a missing ACK too.
+            Reason::ConnectionLost => self.call.accounting.answered_ms.is_none(),
+            _ => true,
+        };
         EndRank {
             has_effect: self.served_version.is_some() || self.has_sent_cdr,
             is_regular_end: end.map(is_regular),

@@ -12,6 +12,22 @@ use crate::shard::config::Listener;
 /// may admit only that address, and a retransmission will reach it from there.
 const MOVE_TIME: Duration = Duration::from_secs(3);
 
+/// How long a member in contact with the others waits for a holder before it registers or pings
+/// from its own address. It covers the first election of `callring vip` or of keepalived, and the
+/// gossip after a heal.
+const ELECTION_TIME: Duration = Duration::from_secs(5);
+
+/// Whether the absence of a holder may be trusted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Vacancy {
+    /// The wait has not begun, or the address has a holder.
+    Unproven,
+    /// No member reports the address, which counts from this time on.
+    Until(Instant),
+    /// No member has reported the address for [`ELECTION_TIME`], nor since.
+    Confirmed,
+}
+
 /// The reports about one address of cluster scope.
 #[derive(Debug)]
 struct AddressReports {
@@ -26,6 +42,7 @@ struct AddressReports {
     backups: Vec<NodeId>,
     /// The last holder and the end of [`MOVE_TIME`], while the address is between two holders.
     previous: Option<(NodeId, Instant)>,
+    vacancy: Vacancy,
     /// Whether several hosts hold the address by design.
     is_anycast: bool,
     /// Whether a live member advertises one of `urls` without reporting on the address. It runs
@@ -119,6 +136,7 @@ impl Holders {
                     holders: Vec::new(),
                     backups: Vec::new(),
                     previous: None,
+                    vacancy: Vacancy::Unproven,
                     is_anycast: false,
                     is_incomplete: false,
                 }),
@@ -141,6 +159,7 @@ impl Holders {
             }
 
             self.changes += 1;
+            reports.vacancy = Vacancy::Unproven;
             reports.previous = match (before, after) {
                 (Holder::One(node), Holder::None) => Some((node, now + MOVE_TIME)),
                 _ => None,
@@ -154,6 +173,42 @@ impl Holders {
         for reports in &mut self.addresses {
             reports.previous.take_if(|(_, until)| *until <= now);
         }
+    }
+
+    /// Advances the wait for the holder of each address that no member reports. The wait starts
+    /// again if this member `may_miss_reports`.
+    pub(crate) fn await_election(&mut self, may_miss_reports: impl Fn() -> bool, now: Instant) {
+        let is_vacant = |reports: &&mut AddressReports| reports.reported_holder() == Holder::None;
+        for reports in self.addresses.iter_mut().filter(is_vacant) {
+            reports.vacancy = match reports.vacancy {
+                Vacancy::Confirmed => Vacancy::Confirmed,
+                Vacancy::Until(until) if !may_miss_reports() => {
+                    if until <= now {
+                        Vacancy::Confirmed
+                    } else {
+                        Vacancy::Until(until)
+                    }
+                }
+                Vacancy::Unproven | Vacancy::Until(_) => Vacancy::Until(now + ELECTION_TIME),
+            };
+        }
+    }
+
+    /// Returns whether an address may have a holder that this member does not know yet.
+    pub(crate) fn is_holder_awaited(&self) -> bool {
+        self.addresses.iter().any(|reports| {
+            reports.holder() == Holder::None && reports.vacancy != Vacancy::Confirmed
+        })
+    }
+
+    /// Returns when [`Self::await_election`] is next due.
+    pub(crate) fn election_deadline(&self) -> Option<Instant> {
+        let deadline = |reports: &AddressReports| match reports.vacancy {
+            Vacancy::Until(until) => Some(until),
+            Vacancy::Unproven if reports.reported_holder() == Holder::None => Some(Instant::START),
+            Vacancy::Unproven | Vacancy::Confirmed => None,
+        };
+        self.addresses.iter().filter_map(deadline).min()
     }
 
     /// Returns whether this node listens on no such address.

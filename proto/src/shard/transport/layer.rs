@@ -95,13 +95,13 @@ impl TransportLayer {
 
     /// Returns the listener that a flow of this node refers to.
     pub(crate) fn listener(&self, index: u16) -> Option<&Listener> {
-        let index = usize::from(index).checked_rem(self.listeners.len())?;
-        self.listeners.get(index)
+        self.listeners.get(self.position(index)?)
     }
 
-    /// Returns the number of the listener that a flow of this node uses. The number in the flow is
-    /// outdated if the node has restarted with other listeners since.
-    pub(crate) fn current_listener(&self, flow: &Flow) -> u16 {
+    /// Returns the number of the local listener that corresponds to a flow's. The number in the
+    /// flow may be another member's, or from before a restart with other listeners. It is returned
+    /// unchanged if it still fits, or if no listener has the transport.
+    pub(crate) fn equivalent_listener(&self, flow: &Flow) -> u16 {
         let has_transport = |listener: &Listener| listener.transport == flow.transport();
         let is_same =
             |listener: &Listener| has_transport(listener) && listener.advertise == flow.advertise;
@@ -119,15 +119,9 @@ impl TransportLayer {
             .unwrap_or(flow.listener)
     }
 
-    /// Returns the index of the flow's listener, or of the local equivalent of another member's
-    /// listener.
-    pub(crate) fn equivalent_listener_index(&self, flow: &Flow) -> Option<usize> {
-        let index = usize::from(flow.listener).checked_rem(self.listeners.len())?;
-        let same_transport = |listener: &Listener| listener.transport == flow.transport();
-        if self.listeners.get(index).is_some_and(same_transport) {
-            return Some(index);
-        }
-        self.listeners.iter().position(same_transport)
+    /// Returns the position of a numbered listener in the configuration.
+    pub(crate) fn position(&self, number: u16) -> Option<usize> {
+        usize::from(number).checked_rem(self.listeners.len())
     }
 
     /// Returns a UDP flow to `remote` from the listener at `index`.
@@ -169,7 +163,8 @@ impl TransportLayer {
     /// Returns a flow to the remote end of `like` from a local listener with the same transport, if
     /// there is one.
     pub(super) fn local_equivalent(&self, like: &Flow) -> Option<Flow> {
-        let own_index = (like.ingress == self.node).then(|| self.current_listener(like));
+        let equivalent = self.equivalent_listener(like);
+        let own_index = (like.ingress == self.node).then_some(equivalent);
         let fits = |listener: &Listener| matches_family(&listener.advertise, like.remote);
         if let Some(index) = own_index
             && self.listener(index).is_some_and(fits)
@@ -181,7 +176,7 @@ impl TransportLayer {
             .zip(&self.listeners)
             .filter(|(_, listener)| listener.transport == like.transport());
         // Members list their networks in the same order, so the same index is on the same network.
-        let same_index = self.equivalent_listener_index(like);
+        let same_index = self.position(equivalent);
         let counterpart = candidates.clone().find(|(index, listener)| {
             Some(usize::from(*index)) == same_index
                 && listener.scope == Scope::Node

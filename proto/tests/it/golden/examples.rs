@@ -3,18 +3,18 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use callring_proto::base::flow::{Connection, Flow, TlsIdentity, Transport};
+use callring_proto::base::flow::{Connection, Flow, FlowId, TlsIdentity, Transport};
 use callring_proto::base::ids::{Ballot, CallId, Incarnation, MemberId, NodeId};
 use callring_proto::base::quota::{Ban, BanStatus};
 use callring_proto::cluster::wire::{
-    Abstention, Address, AntiEntropySummary, Bans, Batch, Claim, ClaimRejection, Egress, Ending,
-    FailureHint, Frame, Gaps, Greeting, HandoverRequest, Hello, HelloRefusal, InviteOutcome,
-    Isolated, Keys, Locate, LocateResult, Located, LoginEndpoint, LoginEvent, LoginFailure,
-    LoginReport, MergeAck, MergeRequest, Missed, NotOwner, OutcomeBatch, Ping, Pong, Promise,
-    PromiseRecord, Record, RejectedRecord, RejectionReason, Relay, RelayPayload, Release,
-    ReplicaMark, ReplicationAck, Reservation, ReservationBatch, ReservationResult, SignalAnswer,
-    SilenceQuery, SilenceReply, Submit, TakeOver, TransactionQuery, TransactionReply, Verdict,
-    Verdicts,
+    Abstention, Address, AntiEntropySummary, Bans, Batch, Claim, ClaimRejection, ConnectionSearch,
+    Egress, Ending, FailureHint, Frame, Gaps, Greeting, HandoverRequest, Hello, HelloRefusal,
+    InviteOutcome, Isolated, Keys, Locate, LocateResult, Located, LoginEndpoint, LoginEvent,
+    LoginFailure, LoginReport, MergeAck, MergeRequest, Missed, NotOwner, OutcomeBatch,
+    PeerConnection, Ping, Pong, Promise, PromiseRecord, Record, RejectedRecord, RejectionReason,
+    Relay, RelayPayload, Release, ReplicaMark, ReplicationAck, Reservation, ReservationBatch,
+    ReservationResult, SignalAnswer, SilenceQuery, SilenceReply, Submit, TakeOver,
+    TransactionQuery, TransactionReply, Verdict, Verdicts,
 };
 
 pub(crate) fn member(name: &str, number: u32) -> MemberId {
@@ -427,13 +427,24 @@ pub(super) fn greetings() -> Vec<(&'static str, Greeting)> {
     ]
 }
 
-/// Frames about members and bans.
+/// Frames about members, bans and connections.
 fn member_frames(member: MemberId) -> Vec<(&'static str, Frame)> {
     let ban = Ban {
         net: "192.0.2.0/24".parse().unwrap(),
         version: 2,
         status: BanStatus::Operator,
         left_ms: 60_000,
+    };
+    let search = PeerConnection::Search(ConnectionSearch {
+        key: key(),
+        owner: member,
+        lost: connected(),
+        sent_by: "pbx.example.com:5061".into(),
+    });
+    let found = PeerConnection::Found {
+        key: key(),
+        lost: FlowId { member, number: 4 },
+        flow: connected(),
     };
     vec![
         ("deaf", Frame::Isolated(Isolated { session: 5 })),
@@ -443,6 +454,8 @@ fn member_frames(member: MemberId) -> Vec<(&'static str, Frame)> {
         ("unknown", Frame::Unknown(Keys { keys: vec![key()] })),
         ("bans", Frame::Bans(Bans { bans: vec![ban] })),
         ("logins", Frame::Logins(login_report())),
+        ("connection-search", Frame::PeerConnection(search)),
+        ("connection-found", Frame::PeerConnection(found)),
     ]
 }
 

@@ -30,6 +30,12 @@ struct Carrier {
 
 impl Carrier {
     fn new(holder: Option<usize>, transport: Transport) -> Self {
+        let mut carrier = Self::starting(holder, transport);
+        carrier.run(6 * SECOND);
+        carrier
+    }
+
+    fn starting(holder: Option<usize>, transport: Transport) -> Self {
         let rules = PeerRules {
             name: "carrier".to_owned(),
             names: vec![PeerName {
@@ -43,16 +49,14 @@ impl Carrier {
             }),
             ..PeerRules::default()
         };
-        let mut carrier = Self {
+        Self {
             site: Site::running(holder, &idle(vec![rules])),
             handled: 0,
             is_running: true,
             contacts: BTreeSet::new(),
             latest_register: None,
             was_reported_down: false,
-        };
-        carrier.run(5 * SECOND);
-        carrier
+        }
     }
 
     fn run(&mut self, span: Duration) {
@@ -89,6 +93,19 @@ impl Carrier {
         let own = sent.message.contact().unwrap().uri.host.ip();
         self.contacts.extend(own);
         self.latest_register = Some(sent);
+    }
+
+    #[track_caller]
+    fn assert_only_virtual_ip_is_used(&self) {
+        for sent in &self.site.world.sent {
+            assert_eq!(
+                source(sent),
+                VIRTUAL_IP,
+                "{} of {}",
+                sent.label(),
+                sent.node
+            );
+        }
     }
 
     /// Checks that a call to the registration, over its connection if it has one, would arrive.
@@ -154,6 +171,30 @@ fn own_address_is_registered_until_there_is_a_holder() {
         carrier.run(100 * MS);
         carrier.assert_registered_at_holder();
     }
+}
+
+#[test]
+fn starting_cluster_waits_for_its_first_holder() {
+    for transport in TRANSPORTS {
+        let mut carrier = Carrier::starting(None, transport);
+        carrier.run(3 * SECOND);
+        carrier.site.move_to(Some(1));
+        carrier.run(100 * MS);
+        carrier.assert_registered_at_holder();
+        carrier.assert_only_virtual_ip_is_used();
+    }
+}
+
+#[test]
+fn isolated_member_does_not_use_its_own_address() {
+    each_holder(|mut carrier, holder| {
+        carrier.site.world.split(&[(holder + 1) % 3]);
+        carrier.run(25 * SECOND);
+        carrier.site.world.heal();
+        carrier.run(6 * SECOND);
+        carrier.assert_registered_at_holder();
+        carrier.assert_only_virtual_ip_is_used();
+    });
 }
 
 #[test]

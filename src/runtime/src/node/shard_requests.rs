@@ -44,6 +44,7 @@ impl NodeRuntime {
             | ControlRequest::Outage(_)
             | ControlRequest::AppStates { .. }
             | ControlRequest::Ping
+            | ControlRequest::HasWaitingCaller
             | ControlRequest::Sources(_) => None,
         };
 
@@ -58,6 +59,7 @@ impl NodeRuntime {
             | ControlRequest::Outage(_)
             | ControlRequest::AppStates { .. }
             | ControlRequest::Ping
+            | ControlRequest::HasWaitingCaller
             | ControlRequest::Ban { .. } => QUERY_TIMEOUT,
             ControlRequest::Calls(_) | ControlRequest::Users(_) => SEARCH_TIMEOUT,
         };

@@ -67,6 +67,9 @@ impl Leg {
 
         self.recovery.on_lost(now);
         self.recovery.set_presumed(false);
+        if self.is_waiting_caller() {
+            self.recovery.set_before_answer();
+        }
         self.resend_on_outbound(now); // the request was retransmitted on the lost flow
     }
 
@@ -192,7 +195,18 @@ impl Leg {
         if let Some(client) = self.clients.pending_for(message) {
             client.flow = flow.clone();
         }
+        self.replace_inbound_connection(flow, now);
+    }
 
+    /// Replaces the peer's lost connection with one that it has opened for another request
+    /// (FLOWS.md F5.5), and repeats the latest response to a pending INVITE there.
+    #[doc(hidden)]
+    pub fn move_to_peer_connection(&mut self, flow: &Flow, now: Instant) {
+        self.replace_inbound_connection(flow, now);
+        self.servers.retransmit_invite_responses(&mut self.out);
+    }
+
+    fn replace_inbound_connection(&mut self, flow: &Flow, now: Instant) {
         // Treat the previous connection as lost, so that its transactions move as on a reconnect.
         let previous = std::mem::replace(&mut self.dialog.flow, flow.clone());
         self.out.mark_changed();
