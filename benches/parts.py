@@ -130,7 +130,7 @@ def held(quick: bool) -> Figures:
     # The first burst also leaves memory with the allocator, which the later ones reuse.
     grown = [(last - first) / (2 * count) for first, _, last in zip(*sizes, strict=True)]
     yield "Each further established `answer` call on the owner, kB", grown[0] / 1e3
-    yield "Its replica, kB", sum(grown[1:]) / 1e3
+    yield "Each of its two replicas, kB", sum(grown[1:]) / 2 / 1e3
 
     with closing(Machine()) as machine:
         server = B2BUA(machine)
@@ -164,7 +164,8 @@ def redials(_quick: bool) -> Figures:
 def takeover(calls: int, rate: int) -> Figures:
     """Places calls on one node at this rate, and kills that node."""
     with closing(Machine()) as machine:
-        nodes, crowd = Nodes(machine, 3), Crowd(machine)
+        # Three must remain for the three copies of each call.
+        nodes, crowd = Nodes(machine, 4), Crowd(machine)
         crowd.call(calls, rate, [nodes.host])
         count = crowd.order("told")["standing"]
         if count < 10000:
@@ -176,7 +177,7 @@ def takeover(calls: int, rate: int) -> Figures:
         nodes.kill(1)
 
         def has_recovered() -> bool:
-            time.sleep(0.2)  # Each request scans all calls.
+            time.sleep(0.2)  # After a change of members, a request counts all calls again.
             status = nodes.status(2)
             return bool(status["calls_owned"] >= count and status["under_replicated"] == 0)
 
