@@ -133,18 +133,20 @@ struct Load {
 impl Load {
     fn add_call(&mut self, phone: &Phone, sip: SocketAddr, bot: &TcpListener) -> Outcome<()> {
         let (call, invite) = phone.invite(sip, AckRule::Same);
+
+        // The node answers only once its bot has accepted the WebSocket.
+        let config = WebSocketConfig::default().read_buffer_size(2_048);
+        let socket = tungstenite::accept_with_config(bot.accept()?.0, Some(config))?;
+        socket.get_ref().set_nodelay(true)?;
+        socket.get_ref().set_nonblocking(true)?;
+        self.bots.push(socket);
+
         let response = phone.wait_final(invite, Duration::from_secs(30));
         response
             .filter(|response| response.status == 200)
             .ok_or("a call was not answered")?;
         self.engine_ports
             .push(audio_address(&phone.call(call).description)?);
-
-        let config = WebSocketConfig::default().read_buffer_size(2_048);
-        let socket = tungstenite::accept_with_config(bot.accept()?.0, Some(config))?;
-        socket.get_ref().set_nodelay(true)?;
-        socket.get_ref().set_nonblocking(true)?;
-        self.bots.push(socket);
         Ok(())
     }
 
