@@ -409,13 +409,14 @@ impl<M: ShardMachine> ShardLoop<M> {
             return;
         };
         if !shard.has_queued_requests() {
-            return;
+            return self.pacer.on_empty_backlog();
         }
 
         let mut now = self.clock.now();
+        let may_shed = self.pacer.on_backlog(now);
         let quota = self.pacer.quota(unread, now);
         let slice = TimeSlice::starting(now);
-        while !slice.is_over(now) && shard.shed_overdue_request(now) {
+        while may_shed && !slice.is_over(now) && shard.shed_overdue_request(now) {
             now = self.clock.now();
         }
 

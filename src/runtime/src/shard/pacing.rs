@@ -12,6 +12,15 @@ const TIME_SLICE: Duration = Duration::from_millis(2);
 /// The short turns that must follow a long one before new requests are served. On a thread that
 /// also runs the links, it takes that many to receive a frame and to send the reply.
 const REST_TURNS: u8 = 2;
+/// After this many turns in which queued requests have waited, a turn that has read all its input
+/// serves one even if it is long. On a busy host, other processes can make every turn long.
+const WAITING_TURNS_MAX: u8 = 2 * REST_TURNS;
+/// No request is shed until requests have been queued without a break for this long, so that a
+/// burst of calls is served.
+const OVERLOAD_TIME: Duration = Duration::from_secs(1);
+/// This many SIP messages must also have arrived in that time. With fewer, the wait is not due to
+/// the load, and shedding would not shorten it.
+const OVERLOAD_MESSAGES: usize = 32;
 /// The most queued requests that a turn serves. A call causes more work later, which the loop must
 /// see before it starts many more.
 const REQUESTS_PER_TURN: usize = 16;
@@ -63,6 +72,12 @@ pub(super) struct Pacer {
     turn_messages: usize,
     /// The SIP messages since queued requests were last served.
     messages: usize,
+    /// When a turn first found requests queued, if every turn has since.
+    backlog_since: Option<Instant>,
+    /// The SIP messages since a turn last found no request queued.
+    backlog_messages: usize,
+    /// The turns since then, or since queued requests were last served.
+    waiting_turns: u8,
     /// The short turns that must still pass before new requests are served.
     rest_turns: u8,
     /// Until then, a shard without spare time serves no queued request.
@@ -75,6 +90,9 @@ impl Pacer {
             turn: TimeSlice::starting(now),
             turn_messages: 0,
             messages: 0,
+            backlog_since: None,
+            backlog_messages: 0,
+            waiting_turns: 0,
             rest_turns: 0,
             blocked_until: now,
         }
@@ -89,6 +107,20 @@ impl Pacer {
     pub(super) fn count_messages(&mut self, count: usize) {
         self.turn_messages += count;
         self.messages = self.messages.saturating_add(count);
+        self.backlog_messages = self.backlog_messages.saturating_add(count);
+    }
+
+    /// Notes that no request is queued.
+    pub(super) const fn on_empty_backlog(&mut self) {
+        self.backlog_since = None;
+        self.backlog_messages = 0;
+        self.waiting_turns = 0;
+    }
+
+    /// Notes that requests are queued. Returns whether those that are overdue are to be shed.
+    pub(super) fn on_backlog(&mut self, now: Instant) -> bool {
+        let since = *self.backlog_since.get_or_insert(now);
+        now.since(since) >= OVERLOAD_TIME && self.backlog_messages >= OVERLOAD_MESSAGES
     }
 
     fn has_spare_time(&self, now: Instant) -> bool {
@@ -110,6 +142,8 @@ impl Pacer {
         let has_read_all = unread == Unread::None && self.turn_messages < MESSAGES_PER_REQUEST;
         if has_read_all && self.has_spare_time(now) {
             REQUESTS_PER_TURN
+        } else if has_read_all && self.waiting_turns >= WAITING_TURNS_MAX {
+            1
         } else if now >= self.blocked_until {
             (self.messages / MESSAGES_PER_REQUEST).min(REQUESTS_PER_TURN)
         } else {
@@ -120,10 +154,12 @@ impl Pacer {
     /// Notes that queued requests were served from `start` until `now`.
     pub(super) fn on_served(&mut self, start: Instant, now: Instant) {
         self.messages = 0;
+        self.waiting_turns = 0;
         self.blocked_until = start + BLOCK_MAX.min(now.since(start) * TIME_SHARE);
     }
 
     pub(super) fn end_turn(&mut self, unread: Unread, now: Instant) {
+        self.waiting_turns = self.waiting_turns.saturating_add(1);
         self.rest_turns = if self.turn.is_over(now) {
             REST_TURNS
         } else {
@@ -157,6 +193,37 @@ mod tests {
             quota
         });
         assert_eq!(quotas, [0, 0, REQUESTS_PER_TURN]);
+    }
+
+    #[test]
+    fn light_load_on_a_starved_host_is_served_and_not_shed() {
+        let mut now = Instant::START;
+        let mut pacer = Pacer::new(now);
+        let quotas = [(); 5].map(|()| {
+            pacer.begin_turn(now);
+            pacer.count_messages(1);
+            now += Duration::from_millis(100);
+            let quota = pacer.quota(Unread::None, now);
+            pacer.end_turn(Unread::None, now);
+            quota
+        });
+        assert_eq!(quotas, [0, 0, 0, 0, 1]);
+        assert!(!pacer.on_backlog(now));
+        assert!(!pacer.on_backlog(now + OVERLOAD_TIME));
+    }
+
+    #[test]
+    fn burst_is_served_and_lasting_overload_is_shed() {
+        let start = Instant::START;
+        let mut pacer = Pacer::new(start);
+        pacer.count_messages(OVERLOAD_MESSAGES);
+        assert!(!pacer.on_backlog(start));
+        assert!(!pacer.on_backlog(start + OVERLOAD_TIME / 2));
+        assert!(pacer.on_backlog(start + OVERLOAD_TIME));
+
+        pacer.on_empty_backlog();
+        pacer.count_messages(OVERLOAD_MESSAGES);
+        assert!(!pacer.on_backlog(start + OVERLOAD_TIME * 2));
     }
 
     #[test]

@@ -14,7 +14,7 @@ use super::*;
 /// The number of new calls. Their INVITEs fit into a socket buffer of the default size.
 const CALLS: usize = 100;
 /// The least time that the application needs for a call.
-const CALL_COST: Duration = Duration::from_millis(20);
+const CALL_COST: Duration = Duration::from_millis(30);
 
 #[derive(Default)]
 struct Progress {
