@@ -97,11 +97,15 @@ fn expensive_summary_is_cached() {
     world.now += 20 * MS;
     world.advance(MS);
     assert!(world.answers.pop_back().is_some());
-    world.ask(0, ControlRequest::Summary);
-    assert!(world.answers.pop_back().is_some(), "the same sums");
+
+    fill_at(&mut world, 0, CALLS..CALLS + 1);
+    assert_eq!(world.summary(0).calls_owned, CALLS as u64, "the same sums");
     world.advance(100 * MS);
     world.ask(0, ControlRequest::Summary);
-    assert!(world.answers.is_empty(), "counted again");
+    let Some(ControlResponse::Summary(summary)) = world.answers.pop_back() else {
+        panic!("only the changed records are counted again, which takes one turn");
+    };
+    assert_eq!(summary.calls_owned, CALLS as u64 + 1);
 }
 
 /// All replicas on a partitioned member were replaced. On its return, updates are paced to its
