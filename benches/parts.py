@@ -65,7 +65,8 @@ def rates(quick: bool) -> Figures:
 
 
 def shards(quick: bool) -> Figures:
-    one, eight = (cost(partial(B2BUA, shards=count), 500, quick) for count in (1, 8))
+    starters = [partial(Nodes, count=3, joins=True, shards=count) for count in (1, 8)]
+    one, eight = (cost(start, 500, quick) for start in starters)
     yield "Replicated `b2bua` at 500 calls/s, eight shards to one", eight / one
 
 
