@@ -157,6 +157,7 @@ class Agent(asyncio.DatagramProtocol):
         # Whether it answers INVITEs by itself; when its connections ended; what it does then.
         self.answers, self.ends, self.last_word = True, [], lambda: None
         self.registered = asyncio.Event()
+        self.has_ringback = False
 
     def about(self):
         way = "" if self.by == "udp" else f";transport={self.by}"
@@ -257,6 +258,7 @@ class Agent(asyncio.DatagramProtocol):
 
     def datagram_received(self, data, source):
         message = Message(data, source)
+        self.has_ringback |= message.status == 180
         if message.transaction in self.said:
             self.send(self.said[message.transaction], source)
         elif not message.status:

@@ -256,6 +256,8 @@ async def address_returns(site: Site) -> None:
     phone = await Agent("alice", "tcp", lambda: [VIRTUAL]).register()
     calling = beside(phone.call("sip:far@example.com"))
     callee = await trunk.call_for("far")
+    # A node that steps aside rejects an INVITE that is not ringing yet.
+    await until("the phone has the 180", lambda: phone.has_ringback)
 
     node.isolate()
     for other in others:
