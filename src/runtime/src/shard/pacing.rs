@@ -15,12 +15,13 @@ const REST_TURNS: u8 = 2;
 /// After this many turns in which queued requests have waited, a turn that has read all its input
 /// serves one even if it is long. On a busy host, other processes can make every turn long.
 const WAITING_TURNS_MAX: u8 = 2 * REST_TURNS;
-/// No request is shed until requests have been queued without a break for this long, so that a
-/// burst of calls is served.
-const OVERLOAD_TIME: Duration = Duration::from_secs(1);
-/// This many SIP messages must also have arrived in that time. With fewer, the wait is not due to
-/// the load, and shedding would not shorten it.
-const OVERLOAD_MESSAGES: usize = 32;
+/// Shedding begins once requests have been queued without a break for one of these times, in which
+/// so many SIP messages have arrived. A burst of calls is thus served even by a slow node. With
+/// still fewer messages, the wait is not due to the load, and shedding would not shorten it.
+const OVERLOADS: [(Duration, usize); 2] = [
+    (Duration::from_secs(1), 1_024),
+    (Duration::from_secs(8), 64),
+];
 /// The most queued requests that a turn serves. A call causes more work later, which the loop must
 /// see before it starts many more.
 const REQUESTS_PER_TURN: usize = 16;
@@ -120,7 +121,9 @@ impl Pacer {
     /// Notes that requests are queued. Returns whether those that are overdue are to be shed.
     pub(super) fn on_backlog(&mut self, now: Instant) -> bool {
         let since = *self.backlog_since.get_or_insert(now);
-        now.since(since) >= OVERLOAD_TIME && self.backlog_messages >= OVERLOAD_MESSAGES
+        OVERLOADS
+            .iter()
+            .any(|&(time, messages)| now.since(since) >= time && self.backlog_messages >= messages)
     }
 
     fn has_spare_time(&self, now: Instant) -> bool {
@@ -209,21 +212,20 @@ mod tests {
         });
         assert_eq!(quotas, [0, 0, 0, 0, 1]);
         assert!(!pacer.on_backlog(now));
-        assert!(!pacer.on_backlog(now + OVERLOAD_TIME));
+        assert!(!pacer.on_backlog(now + Duration::from_mins(1)));
     }
 
     #[test]
     fn burst_is_served_and_lasting_overload_is_shed() {
         let start = Instant::START;
         let mut pacer = Pacer::new(start);
-        pacer.count_messages(OVERLOAD_MESSAGES);
-        assert!(!pacer.on_backlog(start));
-        assert!(!pacer.on_backlog(start + OVERLOAD_TIME / 2));
-        assert!(pacer.on_backlog(start + OVERLOAD_TIME));
-
-        pacer.on_empty_backlog();
-        pacer.count_messages(OVERLOAD_MESSAGES);
-        assert!(!pacer.on_backlog(start + OVERLOAD_TIME * 2));
+        for (time, messages) in OVERLOADS {
+            pacer.on_empty_backlog();
+            pacer.count_messages(messages);
+            assert!(!pacer.on_backlog(start));
+            assert!(!pacer.on_backlog(start + time / 2));
+            assert!(pacer.on_backlog(start + time));
+        }
     }
 
     #[test]

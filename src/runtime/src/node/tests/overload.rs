@@ -14,7 +14,7 @@ use super::*;
 /// The number of new calls. Their INVITEs fit into a socket buffer of the default size.
 const CALLS: usize = 100;
 /// The least time that the application needs for a call.
-const CALL_COST: Duration = Duration::from_millis(30);
+const CALL_COST: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
 struct Progress {
@@ -138,7 +138,14 @@ async fn assert_bye_overtakes_new_calls(transport: Transport) {
     client.send("BYE", 0, &to).await;
     all_sent.send(()).unwrap();
 
-    client.receive_line("SIP/2.0 503").await;
+    // Only a lasting overload is shed.
+    let mut further_calls = CALLS + 1..CALLS * 100;
+    while (timeout(CALL_COST, client.receive_line("SIP/2.0 503")).await).is_err() {
+        assert!(!further_calls.is_empty(), "no call is shed");
+        for call in further_calls.by_ref().take(10) {
+            client.send("INVITE", call, "To: <sip:b@h>").await;
+        }
+    }
     eventually(|| progress.calls_before_bye.load(Ordering::SeqCst) > 0).await;
     let calls_before_bye = progress.calls_before_bye.load(Ordering::SeqCst);
     assert!(calls_before_bye < CALLS / 2, "{calls_before_bye}");
