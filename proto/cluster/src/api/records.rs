@@ -74,7 +74,7 @@ impl<'a, HeldOutput> Records<'a, HeldOutput> {
         })
     }
 
-    /// Counts the gauges of all records anew.
+    /// Recounts the gauges of all records.
     #[cfg(test)]
     pub(crate) fn recount(&self) -> Gauges {
         let mut gauges = Gauges::default();

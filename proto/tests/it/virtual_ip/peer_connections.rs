@@ -17,7 +17,7 @@ use callring_testkit::{
 use super::{Site, TRANSPORTS, TRUNK};
 
 const PEER: &str = "192.0.2.9";
-const STRANGER: &str = "198.51.100.7";
+const UNKNOWN_SOURCE: &str = "198.51.100.7";
 const SENT_BY: &str = "10.1.1.1:5060";
 
 /// A site with one call that rings at the callee. Member 0 has its connection and the address.
@@ -223,9 +223,9 @@ fn connection_of_another_sender_gets_no_response() {
 
 #[test]
 fn caller_that_is_no_peer_must_repeat_its_invite() {
-    let mut scene = Scene::ringing(Transport::Tcp, STRANGER, SENT_BY);
+    let mut scene = Scene::ringing(Transport::Tcp, UNKNOWN_SOURCE, SENT_BY);
     scene.move_address(Move::Planned);
-    let flow = scene.ping(Transport::Tcp, STRANGER, SENT_BY);
+    let flow = scene.ping(Transport::Tcp, UNKNOWN_SOURCE, SENT_BY);
     scene.run(3 * SECOND);
     assert!(!scene.has_received(&flow, "180 INVITE"));
 
