@@ -11,6 +11,7 @@
 pub mod config;
 mod disk;
 mod health;
+mod latency;
 #[cfg(feature = "server")]
 pub mod preflight;
 mod recovery;

@@ -15,7 +15,8 @@
 //!   shard that has found the writer's queue full for too long.
 //! - `may_hold_outputs` means that *outputs* (outgoing messages) may wait for a write. A failure
 //!   clears it, and so does a shard whose write has timed out. After a failure, it is set again by
-//!   a fast write, once the shards have completed the resynchronisation.
+//!   a fast write, once the shards have completed the resynchronisation. It is also clear while
+//!   the store is slow (see [`super::latency`]).
 
 use std::collections::BTreeSet;
 use std::io;
@@ -27,6 +28,7 @@ use callring_proto::base::ids::CallId;
 use callring_proto::cluster::recovery::{Change, Contents, Head};
 use tokio::sync::oneshot;
 
+use super::latency::{MEAN_WRITE_MAX, WriteLatency};
 use super::shard_link::StoreInput;
 use super::{Archive, StoreHost, StoreOptions, WRITE_TIMEOUT};
 use crate::util::{locked, wall};
@@ -147,6 +149,7 @@ struct StoreWriter {
     start: Option<Start>,
     resync: Resync,
     condition: Condition,
+    latency: WriteLatency,
     /// The clocks at the last check for a step of the wall clock.
     clocks: ClockReading,
 }
@@ -166,6 +169,7 @@ pub(super) fn spawn(
         start: None,
         resync: Resync::default(),
         condition: Condition::Working,
+        latency: WriteLatency::default(),
         clocks: ClockReading::now(),
     };
 
@@ -286,16 +290,23 @@ impl StoreWriter {
         }
         changes.extend(self.due_head());
 
-        let health = &self.options.health;
         let began = Instant::now();
         locked(&self.options.store).write(&changes)?;
         for shard in waiting {
             let _ = shard.send(()); // The shard may have stopped waiting.
         }
 
+        // The large writes of a resynchronisation are slow on any store.
+        let duration = began.elapsed();
+        let is_sample = is_complete && !changes.is_empty();
+        if is_sample && self.options.waits {
+            self.record_latency(duration);
+        }
+
         // Outputs wait for the store again only after a real write has been well within the
         // timeout.
-        if is_complete && !changes.is_empty() && began.elapsed() < WRITE_TIMEOUT / 2 {
+        let health = &self.options.health;
+        if is_sample && duration < WRITE_TIMEOUT / 2 && !self.latency.is_slow() {
             health.set_may_hold_outputs(true);
         }
         // `waits` enables synchronous persistence. Without it, no output waits for a write.
@@ -308,11 +319,32 @@ impl StoreWriter {
         Ok(())
     }
 
-    /// The head, if the members have changed or the last one is old.
+    /// Stops outputs from waiting for the store when it becomes slow, and reports that.
+    fn record_latency(&mut self, write: Duration) {
+        let was_slow = self.latency.is_slow();
+        self.latency.record(write);
+        if !self.latency.is_slow() {
+            return;
+        }
+
+        let problem = format!(
+            "writes take more than {} ms on average, so messages no longer wait for them",
+            MEAN_WRITE_MAX.as_millis()
+        );
+        if !was_slow {
+            tracing::warn!(last_ms = write.as_millis(), "the store is slow: {problem}");
+        }
+        self.options.health.set_may_hold_outputs(false);
+        self.options.health.set_problem(Some(problem));
+    }
+
+    /// The head, if the members have changed or the last one is old. A slow store gets it with each
+    /// write, so that an idle node measures its recovery too.
     fn due_head(&mut self) -> Option<Change> {
         let latest = locked(&self.head);
         if let Some((written_at, written)) = &self.written_head
             && written_at.elapsed() < HEAD_INTERVAL
+            && !self.latency.is_slow()
             && written.members == latest.members
         {
             return None;
@@ -367,7 +399,9 @@ impl StoreWriter {
         self.resync.number += 1;
         options.health.set_accepts_changes(true);
         // After a failure, outputs are not held while all records are written again.
-        options.health.set_may_hold_outputs(!has_failed);
+        options
+            .health
+            .set_may_hold_outputs(!has_failed && !self.latency.is_slow());
 
         self.request_records(&keys);
         Ok(())
