@@ -26,12 +26,14 @@ use callring_proto::io::{
 };
 use callring_runtime::config_reader::Setting;
 use callring_runtime::connections::is_unassigned;
+use callring_runtime::dns::unanswered_hosts;
 use callring_runtime::node::replies::Replies;
 use callring_runtime::node::{Node, coverage};
 use callring_runtime::pki::CredentialBundle;
 use callring_runtime::pki::issuer::{Keyring, SecretFile};
 use callring_runtime::service_errors::{CallError, ServiceErrors};
 use callring_runtime::store::Health;
+use callring_runtime::util::DirectoryThreads;
 use callring_runtime::util::locked;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
@@ -338,6 +340,8 @@ impl FanOut {
             keys_problem: keyring.and_then(|keyring| keyring.problem()),
             rotation_waits_for: keyring.and_then(|keyring| keyring.rotation_waits_for()),
             failing_services: self.service_errors().failing(),
+            hanging_directories: DirectoryThreads::hanging(),
+            unanswered_hosts: unanswered_hosts(),
             failed_reload: reloads.failed.map(|scope| scope.description().to_owned()),
             restart_pending: reloads.restart_pending.clone(),
             passwords: reloads.passwords.clone(),

@@ -15,6 +15,7 @@ use callring_proto::io::Summary;
 use callring_runtime::node::replies::Replies;
 use callring_runtime::quic::LinkLoss;
 use callring_runtime::service_errors::FailingService;
+use callring_runtime::util::Stall;
 use serde::{Deserialize, Serialize};
 
 use super::aggregate::total;
@@ -66,6 +67,12 @@ pub(super) struct NodeSummary {
     /// The services whose last attempt failed.
     #[serde(default)]
     pub(super) failing_services: Vec<FailingService>,
+    /// The directories in which its file operations hang.
+    #[serde(default)]
+    pub(super) hanging_directories: Vec<Stall>,
+    /// The host names for which DNS does not answer it.
+    #[serde(default)]
+    pub(super) unanswered_hosts: Vec<Stall>,
     /// What it has failed to reload.
     #[serde(default)]
     pub(super) failed_reload: Option<String>,

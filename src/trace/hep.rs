@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
+use callring_runtime::dns::lookup_host_and_port;
 use callring_runtime::service_errors::{Service, ServiceErrors, ServiceKind};
 use callring_runtime::util::octets;
-use tokio::net::lookup_host;
 use tokio::time::{Instant, timeout};
 
 use super::correlation::Correlations;
@@ -166,8 +166,9 @@ impl HepExporter {
 }
 
 async fn open(collector: &str) -> io::Result<UdpSocket> {
-    let address = timeout(DNS_TIMEOUT, lookup_host(collector))
+    let address = timeout(DNS_TIMEOUT, lookup_host_and_port(collector))
         .await??
+        .into_iter()
         .next()
         .ok_or(io::ErrorKind::NotFound)?;
     let socket = match address {

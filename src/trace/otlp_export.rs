@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use callring_runtime::http::{Client, Url, describe_response, retry_after};
+use callring_runtime::http::{Backoff, Client, Url, describe_response, retry_after};
 use callring_runtime::service_errors::{Service, ServiceErrors, ServiceKind};
 use callring_runtime::tasks::Tasks;
 use callring_runtime::util::{locked, spawn};
@@ -21,10 +21,10 @@ const QUEUE_MAX: usize = 4_096;
 const EXPORT_INTERVAL: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
-/// The delay before the first retry, without jitter.
-const BACKOFF_FIRST: Duration = Duration::from_secs(1);
-/// The longest delay before a retry, without jitter.
-const BACKOFF_MAX: Duration = Duration::from_secs(30);
+const BACKOFF: Backoff = Backoff {
+    first: Duration::from_secs(1),
+    max: Duration::from_secs(30),
+};
 /// How long a batch is retried.
 const RETRY_FOR: Duration = Duration::from_mins(5);
 
@@ -99,7 +99,7 @@ impl ExportTask {
     /// Posts a batch of `count` spans until it is accepted or given up.
     async fn export(&self, body: Bytes, count: usize) {
         let deadline = Instant::now() + RETRY_FOR;
-        let mut backoff = BACKOFF_FIRST;
+        let mut failures = 0;
 
         loop {
             let Some(url) = locked(&self.state).url.clone() else {
@@ -118,7 +118,8 @@ impl ExportTask {
             let Err(ExportError { text, retry_after }) = result else {
                 return self.errors.succeeded(&service, began);
             };
-            let Some(delay) = retry_after.map(|minimum| minimum.max(with_jitter(backoff))) else {
+            let backoff = BACKOFF.pause_with_jitter(failures);
+            let Some(delay) = retry_after.map(|minimum| minimum.max(backoff)) else {
                 return self.errors.report(&service, None, &text);
             };
 
@@ -136,7 +137,7 @@ impl ExportTask {
             if gives_up {
                 return;
             }
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            failures += 1;
         }
     }
 
@@ -185,13 +186,6 @@ fn partial_success(body: &[u8]) -> Result<(), String> {
         tracing::warn!(%warning, "the OpenTelemetry collector returned a warning");
     }
     Ok(())
-}
-
-/// Returns a random delay between half of `delay` and all of it.
-fn with_jitter(delay: Duration) -> Duration {
-    // Without randomness, the delay is the shortest.
-    let fraction = f64::from(getrandom::u32().unwrap_or_default()) / f64::from(u32::MAX);
-    delay.mul_f64(f64::midpoint(fraction, 1.0))
 }
 
 #[cfg(test)]

@@ -162,17 +162,35 @@ fn stopping_node_waits_for_the_retry_of_a_charge() {
     let node = after_call(&runtime, config(vec![charge]));
 
     let first = requests.recv_timeout(TIMEOUT).unwrap();
-    first.respond("503 Service Unavailable", &format!("no {TOKEN} now"));
-    let error = service_error(&node, "503");
+    first.respond("500 Internal Server Error", &format!("no {TOKEN} now"));
+    let error = service_error(&node, "500");
     assert!(error.ends_with("no Bearer [redacted]"), "{error}");
 
     let stopped = runtime.spawn(async move { node.stop().await });
-    for status in ["503 Service Unavailable", "200 OK"] {
+    for status in ["500 Internal Server Error", "200 OK"] {
         let retry = requests.recv_timeout(TIMEOUT).unwrap();
         assert_eq!(retry.head, first.head);
         retry.respond(status, "");
     }
     runtime.block_on(stopped).unwrap().unwrap();
+}
+
+#[test]
+fn task_is_repeated_within_its_run_after_429_503_and_a_reset() {
+    let (url, requests) = server();
+    // The node starts no second run of such a task.
+    let task = Task::post(&url, &60).best_effort().timeout(TIMEOUT);
+    let runtime = Runtime::new().unwrap();
+    let node = after_call(&runtime, config(vec![task]));
+
+    let head = requests.recv_timeout(TIMEOUT).unwrap().head;
+    for status in ["503 Busy", "429 Slow Down\r\nRetry-After: 1", "200 OK"] {
+        let retry = requests.recv_timeout(TIMEOUT).unwrap();
+        assert_eq!(retry.head, head);
+        retry.respond(status, "");
+    }
+    assert_eq!(node.tasks().errors().failing(), []);
+    runtime.block_on(node.shutdown());
 }
 
 #[test]

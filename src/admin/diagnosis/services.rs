@@ -1,7 +1,9 @@
-//! Reports the webhooks, prompts, uploads, exports and tasks whose last attempt failed.
+//! Reports the webhooks, prompts, uploads, exports and tasks whose last attempt failed, and the
+//! directories and host names that do not respond.
 
 use callring_proto::base::sort::DynSort as _;
 use callring_runtime::service_errors::{FailingService, ServiceKind};
+use callring_runtime::util::Stall;
 
 use super::{Observations, Report, Verdict, pluralize};
 
@@ -27,6 +29,21 @@ pub(super) fn check_services(observed: &Observations<'_>, report: &mut Report) {
                 "{member} is retrying {tasks}, and gives up after an hour; its log has the errors"
             );
             report.degraded("tasks_retrying", member, text);
+        }
+
+        for Stall { name, seconds } in node.hanging_directories.iter().take(LISTED_MAX) {
+            let text = format!(
+                "{member}: the directory {name} has not responded for {seconds} s; check its disk \
+                 or mount"
+            );
+            report.degraded("directory_hangs", &format!("{name} on {member}"), text);
+        }
+        for Stall { name, seconds } in node.unanswered_hosts.iter().take(LISTED_MAX) {
+            let text = format!(
+                "{member}: DNS has not answered for {name} in {seconds} s; its last known \
+                 addresses are used, if there are any"
+            );
+            report.degraded("dns_failing", &format!("{name} on {member}"), text);
         }
     }
 

@@ -99,12 +99,18 @@ pub(super) async fn forward(app: &RemoteApp, origin: &str, head: &Parts, body: B
         .outlet
         .client
         .stream(head.method.clone(), &url, content, None);
-    let (status, reason) = match timeout(TIMEOUT, sent).await {
+    let limited = async {
+        app.upstream
+            .run(sent)
+            .await
+            .map_err(http::HttpError::from)?
+    };
+    let (status, reason) = match timeout(TIMEOUT, limited).await {
         Ok(Ok(response)) => {
             app.errors().succeeded(&service, began);
             return Ok(relay(response.map(Body::from_stream)));
         }
-        Ok(Err(error @ (http::HttpError::Refused | http::HttpError::Unreached(_)))) => (
+        Ok(Err(error)) if error.is_unsent() => (
             StatusCode::BAD_GATEWAY,
             format!("the request has not been sent: {error}"),
         ),

@@ -195,7 +195,9 @@ fn classify_response(response: &Response<Bytes>) -> AttemptOutcome {
 fn classify_failure(failed: &HttpError) -> AttemptOutcome {
     let reason = failed.to_string();
     match failed {
-        HttpError::Refused => AttemptOutcome::Failed(FailureKind::NotRunning, reason),
+        HttpError::Refused | HttpError::Reset(_) => {
+            AttemptOutcome::Failed(FailureKind::NotRunning, reason)
+        }
         HttpError::Unreached(_) => AttemptOutcome::Failed(FailureKind::Unavailable, reason),
         HttpError::Broken(_) => AttemptOutcome::Failed(FailureKind::ConnectionBroken, reason),
         HttpError::TooLarge(_) => AttemptOutcome::PermanentFailure(reason),

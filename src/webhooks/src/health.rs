@@ -11,6 +11,7 @@
 use std::time::Duration;
 
 use callring_proto::base::ids::CallId;
+use callring_runtime::http::Backoff;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -23,9 +24,12 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const FAST_PROBE_INTERVAL: Duration = Duration::from_millis(50);
 /// The number of failures of one event, while others succeed, that count as an application error.
 pub(crate) const STRIKES: u32 = 5;
-/// The delays in ms before an event is retried at an endpoint. The last one repeats. They are short
-/// because callers are waiting.
-const BACKOFF_MS: [u64; 4] = [50, 100, 200, 250];
+/// The delays before an event is retried at an endpoint. They are short because callers are
+/// waiting.
+const BACKOFF: Backoff = Backoff {
+    first: Duration::from_millis(50),
+    max: Duration::from_millis(250),
+};
 
 /// The outcome of one delivery attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,7 +75,7 @@ pub(crate) struct CircuitBreaker {
 /// The failures of one event at one endpoint.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct EndpointHistory {
-    pub(crate) failures: usize,
+    pub(crate) failures: u32,
     /// The earliest time for a retry.
     pub(crate) retry_at: Option<Instant>,
 }
@@ -96,7 +100,7 @@ impl RetryHistory {
     /// Records a failure at `endpoint` and backs off from it for at least `min_delay`.
     pub(crate) fn back_off(&mut self, endpoint: usize, min_delay: Duration, now: Instant) {
         let failures = self.at(endpoint).failures;
-        let pause = Duration::from_millis(BACKOFF_MS[failures.min(BACKOFF_MS.len() - 1)]);
+        let pause = BACKOFF.pause(failures);
 
         if self.endpoints.len() <= endpoint {
             self.endpoints

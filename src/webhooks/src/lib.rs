@@ -55,7 +55,7 @@ use callring_runtime::http::Url;
 use callring_runtime::node::Node;
 use callring_runtime::service_errors::{Service, ServiceErrors, ServiceKind};
 use callring_runtime::tasks::Tasks;
-use callring_runtime::util::locked;
+use callring_runtime::util::{Bulkhead, BulkheadLimits, Bulkheads, locked};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -92,6 +92,8 @@ pub struct RemoteApps {
     capacity: Semaphore,
     /// Limits the concurrent signals (messages) that calls send to each other.
     signals: ConcurrencyLimit,
+    /// Limits the open TwiML callbacks to each host.
+    callback_hosts: Bulkheads,
     stream_capacity: OnceLock<Weak<dyn StreamCapacity>>,
 }
 
@@ -101,6 +103,12 @@ pub trait StreamCapacity: Send + Sync {
     /// Checks that a member could host a stream for this call. It reserves nothing.
     async fn check(&self, app: &RemoteApp, call: CallId) -> Result<(), String>;
 }
+
+/// Each forwarded request holds a connection to the API listener, and a body of up to 1 MiB.
+const UPSTREAM_LIMITS: BulkheadLimits = BulkheadLimits {
+    running: 128,
+    ..BulkheadLimits::WEBHOOK_HOST
+};
 
 /// One webhook application, with its endpoints, workers and watchers.
 pub struct RemoteApp {
@@ -123,6 +131,8 @@ pub struct RemoteApp {
     delivery_counters: Mutex<DeliveryCounters>,
     pins: PinTally,
     recogniser: RecogniserLimits,
+    /// Limits the requests that the REST API has forwarded to `upstream_url`.
+    pub upstream: Bulkhead,
     pub stream_counters: Mutex<StreamCounters>,
 }
 
@@ -161,7 +171,8 @@ impl RemoteApp {
             advertisements: Mutex::default(),
             delivery_counters: Mutex::default(),
             pins: PinTally::default(),
-            recogniser: RecogniserLimits::new(config.max_asked),
+            recogniser: RecogniserLimits::new(config.max_asked, &config.speech),
+            upstream: Bulkhead::new(UPSTREAM_LIMITS),
             stream_counters: Mutex::default(),
         })
     }
@@ -264,6 +275,7 @@ impl RemoteApps {
             cluster_sync: ClusterSync::default(),
             capacity: Semaphore::new(RUNS_MAX),
             signals: ConcurrencyLimit::new(RUNS_MAX),
+            callback_hosts: Bulkheads::new(BulkheadLimits::WEBHOOK_HOST),
             stream_capacity: OnceLock::new(),
         }))
     }

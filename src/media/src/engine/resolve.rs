@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::net::lookup_host;
+use callring_runtime::dns::lookup_host;
 use tokio::time::{sleep, timeout};
 
 use super::{Engine, EngineConfig};
@@ -21,8 +21,9 @@ async fn lookup(host: Option<&str>, configured: SocketAddr) -> io::Result<Socket
     };
 
     let lowest = async {
-        timeout(TIMEOUT, lookup_host((host, configured.port())))
+        timeout(TIMEOUT, lookup_host(host, configured.port()))
             .await??
+            .into_iter()
             .filter(|address| !address.ip().is_unspecified())
             .min()
             .ok_or_else(|| io::Error::new(ErrorKind::NotFound, "it has no address"))

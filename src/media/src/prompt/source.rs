@@ -1,17 +1,15 @@
 //! Loads the unconverted audio of a prompt: a built-in tone, a file in `sounds`, a URL, or speech
 //! from `tts_url`.
 
-use std::collections::HashMap;
 use std::io::Read as _;
 use std::path::{Component, Path};
-use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use callring_apps::media_commands::{BEEP, RINGING, SAY_PREFIX, Speech};
 use callring_proto::app::BoxError;
-use callring_runtime::http::{Url, describe_response};
-use callring_runtime::util::{locked, spawn_blocking};
+use callring_runtime::http::{HttpError, Retries, RetryOn, Url, describe_response};
+use callring_runtime::util::{Bulkhead, BulkheadLimits, Bulkheads, DirectoryThreads};
 use callring_twiml::Target;
 use callring_webhooks::audio::pcm::{RATE, tone, wav};
 use callring_webhooks::config::RemoteConfig;
@@ -19,13 +17,16 @@ use callring_webhooks::speech::synthesis::synthesise;
 use callring_webhooks::{WebhookClient, basic_authorization};
 use hyper::Response;
 use hyper::header::{CACHE_CONTROL, ETAG, LOCATION};
-use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 pub(super) const PROMPT_MAX: usize = 16 << 20;
 const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// The limit on the concurrent requests of one application to one server.
-const REQUESTS_MAX: usize = 32;
+/// The limits on the requests of one application to one server.
+const REQUEST_LIMITS: BulkheadLimits = BulkheadLimits {
+    running: 32,
+    waiting: 512,
+    hangs_after: Duration::from_secs(5),
+};
 const REDIRECTS_MAX: usize = 10;
 const SILENCE_PREFIX: &str = "tone:silence:";
 
@@ -80,21 +81,17 @@ fn parse_url(app: &RemoteConfig, name: &str) -> Result<(Url, Option<String>), &'
 
 /// Limits the concurrent requests separately for each application and server, so that a server that
 /// hangs delays only its own prompts.
-#[derive(Default)]
-pub(super) struct RequestLimits(Mutex<HashMap<(&'static str, String), Weak<Semaphore>>>);
+pub(super) struct RequestLimits(Bulkheads);
+
+impl Default for RequestLimits {
+    fn default() -> Self {
+        Self(Bulkheads::new(REQUEST_LIMITS))
+    }
+}
 
 impl RequestLimits {
-    fn of(&self, app: &'static str, server: String) -> Arc<Semaphore> {
-        let mut all = locked(&self.0);
-        let key = (app, server);
-        if let Some(limit) = all.get(&key).and_then(Weak::upgrade) {
-            return limit;
-        }
-
-        all.retain(|_, limit| limit.strong_count() > 0);
-        let limit = Arc::new(Semaphore::new(REQUESTS_MAX));
-        all.insert(key, Arc::downgrade(&limit));
-        limit
+    fn of(&self, app: &RemoteConfig, server: &str) -> Bulkhead {
+        self.0.of(&format!("{} {server}", app.settings.name))
     }
 }
 
@@ -150,7 +147,11 @@ pub(super) async fn load(
 /// Loads a file that the configuration names. The error begins with its path.
 pub(super) async fn load_file(path: &str) -> Result<Bytes, String> {
     let owned = Path::new(path).to_owned();
-    let read = async { timeout(LOAD_TIMEOUT, spawn_blocking(move || read_file(&owned))).await?? };
+    let read = async {
+        DirectoryThreads::of_file(&owned)
+            .run(move || read_file(&owned))
+            .await?
+    };
     read.await.map_err(|error| format!("{path}: {error}"))
 }
 
@@ -180,12 +181,14 @@ async fn load_non_url(
         let dir = app.sounds.clone();
         let dir = dir.ok_or("the application has no `sounds` directory")?;
         let name = name.to_owned();
-        return spawn_blocking(move || read_inside_dir(&dir, &name)).await?;
+        return DirectoryThreads::of(&dir)
+            .run(move || read_inside_dir(&dir, &name))
+            .await?;
     };
 
-    let limit = limits.of(app.settings.name, SAY_PREFIX.to_owned());
-    let _permit = limit.acquire().await;
-    synthesise(app, client, text, PROMPT_MAX).await
+    let audio = synthesise(app, client, text, PROMPT_MAX, Retries::within(LOAD_TIMEOUT));
+    let server = limits.of(app, SAY_PREFIX);
+    server.run(Box::pin(audio)).await.map_err(HttpError::from)?
 }
 
 async fn download(
@@ -195,8 +198,7 @@ async fn download(
     name: &str,
     etag: Option<&str>,
 ) -> Result<Source, BoxError> {
-    let limit = limits.of(app.settings.name, parse_url(app, name)?.0.host_and_port());
-    let _permit = limit.acquire().await;
+    let deadline = Instant::now() + LOAD_TIMEOUT;
 
     // Only TwiML applications expect that a redirect is followed.
     let redirects_max = if app.twiml.is_some() {
@@ -220,10 +222,14 @@ async fn download(
         let headers = headers
             .into_iter()
             .filter_map(|(name, value)| Some((name, value?)));
+        let headers = Vec::from_iter(headers);
 
-        let response = client
-            .get_with(&url, &Vec::from_iter(headers), PROMPT_MAX)
-            .await?;
+        let retries = Retries::within(deadline.saturating_duration_since(Instant::now()));
+        let sent = retries.send(RetryOn::ServerErrors, || {
+            client.get_with(&url, &headers, PROMPT_MAX)
+        });
+        let server = limits.of(app, &url.host_and_port());
+        let response = server.run(sent).await.map_err(HttpError::from)??;
 
         // The strictest limit along the chain of redirects applies.
         shortest_max_age = shortest_max_age.into_iter().chain(max_age(&response)).min();
@@ -296,19 +302,6 @@ fn read_file(path: &Path) -> Result<Bytes, BoxError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn busy_server_leaves_the_permits_of_others() {
-        let limits = RequestLimits::default();
-        let busy = limits.of("a", "s".into());
-        busy.forget_permits(REQUESTS_MAX);
-        let left = |app, server: &str| limits.of(app, server.into()).available_permits();
-        assert_eq!(
-            [left("a", "s"), left("a", "t"), left("b", "s")],
-            [0, 32, 32]
-        );
-        assert!(locked(&limits.0).len() <= 2);
-    }
 
     #[test]
     fn prompt_names_cannot_escape_the_directory() {

@@ -2,8 +2,9 @@
 //! the search list of that file.
 //!
 //! Caching is left to the sans-IO resolver in `callring_proto`, whose queries this module executes.
-//! Queries never run on a shard's thread.
+//! Queries never run on a shard's thread. Host names outside SIP are resolved by [`lookup_host`].
 
+mod host_cache;
 #[cfg(feature = "server")]
 mod resolve;
 mod search;
@@ -16,6 +17,9 @@ use std::time::Duration;
 
 use callring_proto::base::limits::DNS_QUERY_TIMEOUT;
 use callring_proto::sip::resolve::{Question, Reply};
+#[cfg(feature = "server")]
+pub use host_cache::unanswered_hosts;
+pub use host_cache::{lookup_host, lookup_host_and_port};
 #[cfg(feature = "server")]
 pub use resolve::resolve_uri;
 use search::SearchList;

@@ -1,6 +1,7 @@
 //! HTTP/1.1 client with a keep-alive connection pool.
 //!
 //! It follows no redirects and sets no request timeout. Dropping a request closes its connection.
+//! A caller whose request is safe to repeat sends it with [`Retries`](super::Retries).
 //!
 //! After a complete response, a connection returns to the pool. A server may close it there at any
 //! time, so a request can fail without having been processed. [`Client::exchange`] then repeats the

@@ -11,12 +11,13 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::error::HttpError;
 use super::url::{Origin, check_address};
+use crate::dns::lookup_host;
 
 /// The delay before another attempt starts in parallel (RFC 8305 5).
 const STAGGER: Duration = Duration::from_millis(150);
@@ -29,7 +30,7 @@ pub(super) async fn connect(
     origin: &Origin,
     allow_plain: bool,
 ) -> Result<QuickAckStream, HttpError> {
-    let found = lookup_host((origin.host.as_str(), origin.port))
+    let found = lookup_host(&origin.host, origin.port)
         .await
         .map_err(|error| HttpError::Unreached(error.to_string()))?;
 
@@ -63,7 +64,8 @@ pub(super) async fn connect(
             Ok(Some(Ok(Err(error)))) => {
                 failures += 1;
                 last_error = match error.kind() {
-                    ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset => HttpError::Refused,
+                    ErrorKind::ConnectionRefused => HttpError::Refused,
+                    ErrorKind::ConnectionReset => HttpError::Reset(error.to_string()),
                     _ => HttpError::Unreached(error.to_string()),
                 };
             }

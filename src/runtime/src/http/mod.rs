@@ -12,6 +12,7 @@ mod error;
 mod one_shot;
 mod proxy;
 mod response;
+mod retry;
 #[cfg(feature = "server")]
 pub mod server;
 mod settings;
@@ -22,9 +23,8 @@ pub(crate) use self::client::system_roots;
 pub use self::error::HttpError;
 #[cfg(feature = "server")]
 pub use self::one_shot::{request, send};
-pub use self::response::describe_response;
-#[cfg(feature = "server")]
-pub use self::response::retry_after;
+pub use self::response::{describe_response, retry_after};
+pub use self::retry::{Backoff, Retries, RetryOn};
 pub use self::settings::SharedHttpSettings;
 pub(crate) use self::settings::redact_credentials;
 pub use self::url::Url;

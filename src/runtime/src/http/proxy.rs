@@ -14,12 +14,12 @@ use hyper::client::conn::http1::handshake;
 use hyper::header::{HOST, HeaderValue, PROXY_AUTHORIZATION};
 use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::TokioIo;
-use tokio::net::lookup_host;
 use tokio::time::timeout;
 
 use super::connect::{QuickAckStream, connect};
 use super::error::HttpError;
 use super::url::{Origin, Url, check_address};
+use crate::dns::lookup_host;
 use crate::util::{Stream, spawn};
 
 /// The time limit for resolving a destination before the proxy is used. A network that needs a
@@ -98,12 +98,14 @@ impl ProxyRule {
             return Ok(None);
         }
 
-        let addresses: Vec<_> =
-            match timeout(LOOKUP_TIMEOUT, lookup_host((host.as_str(), *port))).await {
-                Ok(Ok(found)) => found.map(|address| address.ip().to_canonical()).collect(),
-                // The lookup has failed or timed out, but the proxy may still resolve the name.
-                Ok(Err(_)) | Err(_) => Vec::new(),
-            };
+        let addresses: Vec<_> = match timeout(LOOKUP_TIMEOUT, lookup_host(host, *port)).await {
+            Ok(Ok(found)) => found
+                .iter()
+                .map(|address| address.ip().to_canonical())
+                .collect(),
+            // The lookup has failed or timed out, but the proxy may still resolve the name.
+            Ok(Err(_)) | Err(_) => Vec::new(),
+        };
         if !addresses.is_empty() && addresses.iter().all(IpAddr::is_loopback) {
             return Ok(None);
         }

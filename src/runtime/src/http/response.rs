@@ -1,6 +1,5 @@
 //! Interprets HTTP responses: describes an error status for the log, and reads `Retry-After`.
 
-#[cfg(feature = "server")]
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -26,8 +25,7 @@ pub fn describe_response(url: &Url, response: &Response<Bytes>) -> String {
 }
 
 /// Parses Retry-After (RFC 9110 10.2.3).
-#[cfg(feature = "server")]
-pub fn retry_after(response: &Response<Bytes>) -> Option<Duration> {
+pub fn retry_after<B>(response: &Response<B>) -> Option<Duration> {
     let value = response.headers().get("retry-after")?.to_str().ok()?;
     value.parse().map(Duration::from_secs).ok().or_else(|| {
         let date = httpdate::parse_http_date(value).ok()?;

@@ -85,7 +85,6 @@ impl Url {
     }
 
     /// Returns `HOST:PORT`.
-    #[cfg(feature = "server")]
     pub fn host_and_port(&self) -> String {
         self.origin.host_and_port()
     }

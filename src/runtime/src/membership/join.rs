@@ -15,6 +15,7 @@ use callring_proto::base::sort::DynSort as _;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use crate::dns::lookup_host_and_port;
 use crate::quic::{Fabric, SeedResponse};
 
 /// How long to wait for the first response from a seed.
@@ -116,8 +117,8 @@ pub(crate) async fn resolve_all(seeds: Vec<String>) -> Vec<SocketAddr> {
 }
 
 async fn resolve(seed: &str) -> Vec<SocketAddr> {
-    match timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(seed)).await {
-        Ok(Ok(addresses)) => addresses.take(SEEDS_MAX).collect(),
+    match timeout(RESOLVE_TIMEOUT, lookup_host_and_port(seed)).await {
+        Ok(Ok(addresses)) => addresses.into_iter().take(SEEDS_MAX).collect(),
         Ok(Err(error)) => {
             tracing::debug!(seed, %error, "cannot resolve a seed");
             Vec::new()

@@ -23,11 +23,12 @@ pub enum ServiceKind {
     Hep,
     Otlp,
     Speech,
+    Storage,
 }
 
 impl ServiceKind {
     #[cfg(feature = "server")]
-    pub(super) const ALL: [Self; 14] = [
+    pub(super) const ALL: [Self; 15] = [
         Self::Application,
         Self::Routing,
         Self::Users,
@@ -42,6 +43,7 @@ impl ServiceKind {
         Self::Hep,
         Self::Otlp,
         Self::Speech,
+        Self::Storage,
     ];
 
     /// Returns the name in metrics, logs and JSON.
@@ -65,6 +67,7 @@ impl ServiceKind {
             Self::Hep => ("hep", "the HEP export"),
             Self::Otlp => ("otlp", "the OTLP export"),
             Self::Speech => ("speech", "speech recognition"),
+            Self::Storage => ("storage", "a request to the storage"),
         }
     }
 }

@@ -17,6 +17,7 @@ use callring_proto::base::sort::DynSort as _;
 
 use crate::http::{Client, SharedHttpSettings};
 use crate::service_errors::{Service, ServiceErrors, ServiceKind};
+use crate::util::{BulkheadLimits, Bulkheads};
 
 /// The result of a run: bytes for [`callring_proto::app::Event::Task`], or an error message.
 #[doc(hidden)]
@@ -53,10 +54,17 @@ impl Tasks {
     pub fn builtin() -> Self {
         let mut tasks = Self::new();
         let client = tasks.http_client();
+        let hosts = Arc::new(Bulkheads::new(BulkheadLimits::WEBHOOK_HOST));
         for name in [post::NAME, HttpRequest::FUNCTION] {
-            let (client, errors) = (client.clone(), tasks.errors.clone());
+            let (client, hosts, errors) = (client.clone(), hosts.clone(), tasks.errors.clone());
+            let function = move |run| {
+                let kind = post::service(&run, &errors).kind;
+                post::run(client.clone(), hosts.clone(), kind, run)
+            };
+
+            let errors = tasks.errors.clone();
             tasks = tasks
-                .with(name, move |run| post::run(client.clone(), run))
+                .with(name, function)
                 .with_service(name, move |run| Some(post::service(run, &errors)));
         }
         tasks

@@ -1,5 +1,8 @@
-//! The HTTP tasks: each run sends one request and returns the response body. While a call lasts,
-//! retries and fallbacks are up to its application.
+//! The HTTP tasks: each run sends a request and returns the response body. A task runs at least
+//! once, so its request is safe to repeat, and a run does that while the server is overloaded.
+//! While a call lasts, further retries and fallbacks are up to its application.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 use callring_proto::app::{HttpRequest, TaskRun};
@@ -9,8 +12,11 @@ use callring_proto::base::task::Post;
 use hyper::Method;
 
 use super::TaskResult;
-use crate::http::{Client, Url, describe_response, redact_credentials};
+use crate::http::{
+    Client, HttpError, Retries, RetryOn, Url, describe_response, redact_credentials,
+};
 use crate::service_errors::{Service, ServiceErrors, ServiceKind, call_of};
+use crate::util::Bulkheads;
 
 /// The fewest bytes of a header value that count as a credential when a response quotes them.
 const CREDENTIAL_BYTES_MIN: usize = 4;
@@ -40,8 +46,14 @@ pub(crate) fn service(run: &TaskRun, errors: &ServiceErrors) -> Service {
     Service::new(kind, &url)
 }
 
-/// Sends the request. Returns the body of a 2xx response, or an error message.
-pub(crate) async fn run(client: Client, run: TaskRun) -> TaskResult {
+/// Sends the request. Returns the body of a 2xx response, or an error message. Each kind of
+/// service has its own bulkhead for a host in `hosts`.
+pub(crate) async fn run(
+    client: Client,
+    hosts: Arc<Bulkheads>,
+    kind: ServiceKind,
+    run: TaskRun,
+) -> TaskResult {
     let request = run.http_request();
     let request = request.ok_or("the payload is not an HTTP request")?;
     let url: Url = request.url.parse()?;
@@ -50,10 +62,15 @@ pub(crate) async fn run(client: Client, run: TaskRun) -> TaskResult {
 
     let headers = request.headers.iter();
     let headers = Vec::from_iter(headers.map(|(name, value)| (&**name, &**value)));
-    let response = client
-        .send((method, &url), &headers, request.body, TASK_BYTES_MAX)
-        .await
-        .map_err(|error| error.to_string())?;
+    let attempt = || {
+        let target = (method.clone(), &url);
+        client.send(target, &headers, request.body.clone(), TASK_BYTES_MAX)
+    };
+    let sent = Retries::within(run.task.timeout).send(RetryOn::Overload, attempt);
+
+    let host = hosts.of(&format!("{} {}", kind.name(), url.host_and_port()));
+    let response = host.run(sent).await.map_err(HttpError::from).flatten();
+    let response = response.map_err(|error| error.to_string())?;
 
     if response.status().is_success() {
         return Ok(response.into_body());

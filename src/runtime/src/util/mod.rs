@@ -2,8 +2,11 @@
 
 mod batch_pacer;
 mod buffer_io;
+mod bulkhead;
 mod checksum;
 mod clock;
+#[cfg(feature = "server")]
+mod directory_threads;
 mod dscp;
 #[cfg(feature = "server")]
 pub mod fd_limit;
@@ -25,9 +28,14 @@ pub(crate) mod validity;
 
 pub use self::batch_pacer::BatchPacer;
 pub use self::buffer_io::BufferIo;
+#[cfg(feature = "server")]
+pub use self::bulkhead::Stall;
+pub use self::bulkhead::{Bulkhead, BulkheadLimits, BulkheadRefusal, Bulkheads};
 pub use self::checksum::{checksum, octets};
 pub use self::clock::wall;
 pub(crate) use self::clock::{Clock, max_plausible_number};
+#[cfg(feature = "server")]
+pub use self::directory_threads::DirectoryThreads;
 pub use self::dscp::Dscp;
 #[cfg(feature = "server")]
 pub use self::finding::{Finding, Level};

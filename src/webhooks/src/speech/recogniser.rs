@@ -1,20 +1,20 @@
 //! Sends audio to a server with OpenAI's `/v1/audio/transcriptions`, and reads its transcript.
 //!
 //! It serves two uses, each with its own limit on open requests. An *utterance* is what a caller
-//! has just said, and gets one attempt. A part of a recording is retried while the server is
-//! unavailable.
+//! has just said, and is retried only within `stt_timeout_ms`. A part of a recording is retried for
+//! longer, and also if the server is unreachable.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use callring_apps::speech::{NO_RECOGNISER, TEXT_MAX, Transcript};
 use callring_proto::base::ids::CallId;
+use callring_runtime::http::{Backoff, Retries};
 use callring_runtime::service_errors::{Service, ServiceKind};
-use callring_runtime::util::{Finding, locked, spawn_blocking};
+use callring_runtime::util::{Bulkhead, BulkheadLimits, Finding, locked, spawn_blocking};
 use callring_stream::Upsampler;
 use regex_lite::Regex;
 use serde_json::{Number, Value};
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::config::SpeechConfig;
@@ -24,11 +24,20 @@ use crate::WebhookClient;
 use crate::audio::pcm::{self, RATE};
 
 const RESPONSE_MAX: usize = 1 << 20;
-/// The most recordings that are transcribed at once. It is low, so that the server stays available
-/// for the utterances of waiting callers.
-const RECORDINGS_MAX: usize = 4;
-/// The seconds between the attempts for a recording.
-const RETRY_DELAYS_S: [u64; 6] = [1, 4, 10, 15, 15, 15];
+const UTTERANCES_WAITING_MAX: usize = 512;
+/// Few recordings are transcribed at once, so that the server stays available for the utterances of
+/// waiting callers. Each attempt ends with its own timeout, so the server never counts as hanging.
+const RECORDING_LIMITS: BulkheadLimits = BulkheadLimits {
+    running: 4,
+    waiting: 512,
+    hangs_after: Duration::MAX,
+};
+/// A recording is retried until the next pause would end later than this after its first failure.
+const RECORDING_RETRY_TIME: Duration = Duration::from_secs(75);
+const RECORDING_BACKOFF: Backoff = Backoff {
+    first: Duration::from_secs(1),
+    max: Duration::from_secs(15),
+};
 
 /// What recognisers write for sounds other than speech.
 static MARKER: LazyLock<Regex> = LazyLock::new(|| {
@@ -45,15 +54,19 @@ pub struct Clip {
 
 /// Limits the open requests of one application.
 pub(crate) struct RecogniserLimits {
-    utterances: Semaphore,
-    recordings: Semaphore,
+    utterances: Bulkhead,
+    recordings: Bulkhead,
 }
 
 impl RecogniserLimits {
-    pub(crate) fn new(utterances_max: usize) -> Self {
+    pub(crate) fn new(utterances_max: usize, config: &SpeechConfig) -> Self {
         Self {
-            utterances: Semaphore::new(utterances_max),
-            recordings: Semaphore::new(RECORDINGS_MAX),
+            utterances: Bulkhead::new(BulkheadLimits {
+                running: utterances_max,
+                waiting: UTTERANCES_WAITING_MAX,
+                hangs_after: config.stt_timeout,
+            }),
+            recordings: Bulkhead::new(RECORDING_LIMITS),
         }
     }
 }
@@ -152,6 +165,7 @@ async fn request(
     config: &SpeechConfig,
     client: &WebhookClient,
     clip: Clip,
+    retries: Retries,
 ) -> Result<Transcript, SpeechError> {
     let failed = |error: &dyn ToString| SpeechError::Failed(error.to_string());
     let url = config
@@ -189,6 +203,7 @@ async fn request(
         body: body.map_err(|error| failed(&error))?.into(),
         response_max: RESPONSE_MAX,
         may_quote: true,
+        retries,
     };
     parse(&Box::pin(post.send(client)).await?)
 }
@@ -232,7 +247,7 @@ impl RemoteApp {
         }
     }
 
-    /// Recognises an utterance. Its caller waits, so there is only one attempt.
+    /// Recognises an utterance. Its caller waits, so all attempts share one time limit.
     pub async fn recognise_utterance(
         &self,
         call: CallId,
@@ -240,10 +255,13 @@ impl RemoteApp {
     ) -> Result<Transcript, SpeechError> {
         let config = &self.config.speech;
         let began = Instant::now();
-        let limited = async {
-            let _permit = self.recogniser.utterances.acquire().await;
-            request(config, &self.outlet, clip).await
-        };
+        let sent = request(
+            config,
+            &self.outlet,
+            clip,
+            Retries::within(config.stt_timeout),
+        );
+        let limited = async { self.recogniser.utterances.run(Box::pin(sent)).await? };
 
         let result = with_timeout(config.stt_timeout, limited).await;
         self.report_recognition(call, began, &result);
@@ -257,21 +275,30 @@ impl RemoteApp {
         clip: Clip,
     ) -> Result<Transcript, SpeechError> {
         let config = &self.config.speech;
-        let mut delays = RETRY_DELAYS_S.into_iter();
+        let mut retries = None;
         // The time limit grows by the duration of the audio.
         let limit = config.stt_timeout + Duration::from_secs(clip.samples.len() as u64) / RATE;
         loop {
-            let permit = self.recogniser.recordings.acquire().await;
-            let began = Instant::now();
-            let result = with_timeout(limit, request(config, &self.outlet, clip.clone())).await;
-            drop(permit);
-
+            let mut began = Instant::now();
+            let attempt = async {
+                began = Instant::now();
+                // This loop makes the retries, so that a pause leaves the turn to other recordings.
+                let no_retries = Retries::within(Duration::ZERO);
+                let sent = request(config, &self.outlet, clip.clone(), no_retries);
+                with_timeout(limit, sent).await
+            };
+            let result = self.recogniser.recordings.run(Box::pin(attempt)).await;
+            let result = result.map_err(SpeechError::from).flatten();
             self.report_recognition(call, began, &result);
-            match (&result, delays.next()) {
-                (Err(SpeechError::Unavailable(_)), Some(delay)) => {
-                    sleep(Duration::from_secs(delay)).await;
-                }
-                _ => return result,
+
+            let Err(SpeechError::Unavailable { retry_after, .. }) = &result else {
+                return result;
+            };
+            let retries = retries
+                .get_or_insert_with(|| Retries::lasting(RECORDING_RETRY_TIME, RECORDING_BACKOFF));
+            match retries.next_pause(*retry_after) {
+                Some(pause) => sleep(pause).await,
+                None => return result,
             }
         }
     }
@@ -290,7 +317,8 @@ pub async fn preflight(
         ..Clip::default()
     };
 
-    let finding = match with_timeout(config.stt_timeout, request(config, client, clip)).await {
+    let sent = request(config, client, clip, Retries::within(config.stt_timeout));
+    let finding = match with_timeout(config.stt_timeout, sent).await {
         Ok(_) => {
             let ms = began.elapsed().as_millis();
             Finding::ok(

@@ -1,11 +1,12 @@
 //! Posts to a speech server with its API key.
 
 use std::path::Path;
+use std::time::Duration;
 
 use bytes::Bytes;
-use callring_runtime::http::{HttpError, Url, describe_response};
+use callring_runtime::http::{HttpError, Retries, RetryOn, Url, describe_response, retry_after};
 use callring_runtime::pki;
-use callring_runtime::util::blocking;
+use callring_runtime::util::{BulkheadRefusal, DirectoryThreads};
 use hyper::StatusCode;
 
 use super::config::SpeechConfig;
@@ -15,10 +16,28 @@ use crate::WebhookClient;
 #[derive(Debug, thiserror::Error)]
 pub enum SpeechError {
     /// The same request may succeed soon.
-    #[error("{0}")]
-    Unavailable(String),
+    #[error("{reason}")]
+    Unavailable {
+        reason: String,
+        retry_after: Option<Duration>,
+    },
     #[error("{0}")]
     Failed(String),
+}
+
+impl SpeechError {
+    fn unavailable(reason: impl ToString) -> Self {
+        Self::Unavailable {
+            reason: reason.to_string(),
+            retry_after: None,
+        }
+    }
+}
+
+impl From<BulkheadRefusal> for SpeechError {
+    fn from(refusal: BulkheadRefusal) -> Self {
+        Self::unavailable(HttpError::from(refusal))
+    }
 }
 
 fn read_key(path: &Path) -> Result<String, String> {
@@ -53,24 +72,32 @@ pub(super) struct Post<'a> {
     pub(super) response_max: usize,
     /// Whether an error may quote the response, which can repeat the request's text.
     pub(super) may_quote: bool,
+    pub(super) retries: Retries,
 }
 
 impl Post<'_> {
     /// Returns the body of a successful response.
     pub(super) async fn send(self, client: &WebhookClient) -> Result<Bytes, SpeechError> {
         let key = match self.key_file.map(Path::to_owned) {
-            Some(path) => Some(blocking(move || read_key(&path)).await),
+            Some(path) => {
+                let read = DirectoryThreads::of_file(&path).run(move || read_key(&path));
+                let key = read
+                    .await
+                    .map_err(|error| format!("cannot read the key: {error}"));
+                Some(key.flatten())
+            }
             None => None,
         };
-        let key = key.transpose().map_err(SpeechError::Unavailable)?;
+        let key = key.transpose().map_err(SpeechError::unavailable)?;
         let bearer = key.as_ref().map(|key| format!("Bearer {key}"));
         let mut headers = self.headers.to_vec();
         headers.extend(bearer.as_deref().map(|bearer| ("authorization", bearer)));
 
-        let response = client.post(self.url, &headers, self.body, self.response_max);
+        let attempt = || client.post(self.url, &headers, self.body.clone(), self.response_max);
+        let response = self.retries.send(RetryOn::ServerErrors, attempt);
         let response = response.await.map_err(|error| match error {
             HttpError::TooLarge(_) => SpeechError::Failed(error.to_string()),
-            _ => SpeechError::Unavailable(error.to_string()),
+            _ => SpeechError::unavailable(error),
         })?;
         let status = response.status();
         if status == StatusCode::OK {
@@ -88,7 +115,10 @@ impl Post<'_> {
         });
         let error = describe_response(self.url, &quoted);
         if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
-            Err(SpeechError::Unavailable(error))
+            Err(SpeechError::Unavailable {
+                reason: error,
+                retry_after: retry_after(&quoted),
+            })
         } else {
             Err(SpeechError::Failed(error))
         }

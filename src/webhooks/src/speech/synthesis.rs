@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use callring_apps::media_commands::Speech;
 use callring_proto::app::BoxError;
+use callring_runtime::http::Retries;
 use serde_json::json;
 
 use super::server::Post;
@@ -46,6 +47,7 @@ pub async fn synthesise<'a>(
     client: &WebhookClient,
     mut speech: Speech<'a>,
     bytes_max: usize,
+    retries: Retries,
 ) -> Result<Bytes, BoxError> {
     let url = app
         .tts_url
@@ -74,6 +76,7 @@ pub async fn synthesise<'a>(
         body: body.to_string().into(),
         response_max: bytes_max,
         may_quote: !app.speech.is_confidential() || speech.text == TEST_TEXT,
+        retries,
     };
     Ok(post.send(client).await?)
 }

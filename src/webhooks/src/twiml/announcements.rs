@@ -29,7 +29,7 @@ pub async fn prompts(
         let url = request.target.shown();
         let random = getrandom::u64().map_err(|error| error.to_string())?;
         let token = format!("{random:016x}");
-        let announcement = send(app, None, &request, &token)
+        let announcement = send(app, None, &request, &token, None)
             .await
             .map_err(|error| error.to_string())
             .and_then(|reply| Announcement::of(&request.target, &reply))

@@ -9,7 +9,7 @@ use callring_proto::app::{BoxError, TaskRun};
 use callring_twiml::{Effect, Queued, Request};
 use serde_json::Value;
 
-use super::{Twiml, is_unsent, now, send};
+use super::{Twiml, now, send};
 use crate::RemoteApps;
 
 /// For how many ms a callback without `after_uploads` waits for its recording.
@@ -96,8 +96,9 @@ pub(crate) async fn send_callback(
         return Ok(Vec::new());
     };
 
-    match send(app, Some(run.key), &request, &queued.token).await {
-        Err(error) if is_unsent(&error) => Err(error.into()),
+    let hosts = Some(&apps.callback_hosts);
+    match send(app, Some(run.key), &request, &queued.token, hosts).await {
+        Err(error) if error.is_unsent() => Err(error.into()),
         // A request that may have reached the application is not repeated, whatever its outcome.
         _ => Ok(Vec::new()),
     }

@@ -24,9 +24,9 @@ use callring_apps::media_commands::RecordingDelivery;
 use callring_apps::remote::task_payloads::{DeliveryOutcome, EventDelivery};
 use callring_proto::app::BoxError;
 use callring_proto::base::ids::CallId;
-use callring_runtime::http::{Client, HttpError, Url, describe_response};
+use callring_runtime::http::{Backoff, Client, HttpError, Retries, Url, describe_response};
 use callring_runtime::service_errors::{Service, ServiceErrors, ServiceKind};
-use callring_runtime::util::wall;
+use callring_runtime::util::{Bulkheads, wall};
 use callring_twiml::{
     API_VERSION, Interpreter, RecordingName, Reply, Request, Target, Track, call_sid,
     conference_sid, is_sid, recording_sid,
@@ -49,7 +49,10 @@ use crate::locked;
 
 /// For how long a document is requested from a server that accepts no connection.
 const CONNECT_TIME: Duration = Duration::from_secs(3);
-const CONNECT_INTERVAL: Duration = Duration::from_millis(200);
+const CONNECT_BACKOFF: Backoff = Backoff {
+    first: Duration::from_millis(200),
+    max: Duration::from_millis(200),
+};
 
 /// What a node has for an application with `twiml_url`.
 pub struct Twiml {
@@ -82,17 +85,14 @@ fn reply_of(response: Response<Bytes>) -> Reply {
     }
 }
 
-/// Returns whether the request has certainly not reached the server, so that a retry is safe.
-const fn is_unsent(error: &HttpError) -> bool {
-    matches!(error, HttpError::Refused | HttpError::Unreached(_))
-}
-
-/// Makes one attempt, and reports its outcome to the metrics and the service errors.
+/// Makes one attempt, and reports its outcome to the metrics and the service errors. `hosts`
+/// limits the requests that `max_asked` does not.
 async fn send(
     app: &RemoteApp,
     call: Option<CallId>,
     request: &Request,
     token: &str,
+    hosts: Option<&Bulkheads>,
 ) -> Result<Reply, HttpError> {
     let (url, _) = request.url();
     let url: Url = url
@@ -102,11 +102,14 @@ async fn send(
     let limit = app.config.settings.timeout;
     let began = Instant::now();
     let timed_out = HttpError::Broken(format!("no response within {} ms", limit.as_millis()));
-    let result = timeout(
-        limit,
-        Box::pin(app.outlet.send_as_twilio(&url, request, token)),
-    )
-    .await;
+    let sent = Box::pin(app.outlet.send_as_twilio(&url, request, token));
+    let limited = async {
+        match hosts {
+            Some(hosts) => hosts.of(&url.host_and_port()).run(sent).await?,
+            None => sent.await,
+        }
+    };
+    let result = timeout(limit, limited).await;
 
     let attempt = match &result {
         Ok(Ok(response)) if response.status().as_u16() < 400 => {
@@ -118,7 +121,7 @@ async fn send(
                 .map(|body| app.quotable_body(&body).to_vec().into());
             AttemptOutcome::Failed(FailureKind::ErrorResponse, describe_response(&url, &quoted))
         }
-        Ok(Err(error)) if is_unsent(error) => {
+        Ok(Err(error)) if error.is_unsent() => {
             AttemptOutcome::Failed(FailureKind::NotRunning, error.to_string())
         }
         Ok(Err(error)) => AttemptOutcome::Failed(FailureKind::ConnectionBroken, error.to_string()),
@@ -169,8 +172,8 @@ impl Twiml {
     ) -> Result<Self, String> {
         let settings = &config.settings;
         let open = |storage| {
-            let storage =
-                Storage::new(storage, client.clone()).map_err(|error| error.to_string())?;
+            let storage = Storage::new(storage, client.clone(), errors.clone())
+                .map_err(|error| error.to_string())?;
             let service = Service::new(ServiceKind::Recording, &settings.name);
             Ok::<_, String>(Archive::new(
                 storage,
@@ -200,16 +203,18 @@ impl Twiml {
         }
 
         let end = Instant::now() + CONNECT_TIME;
+        let mut retries = Retries::lasting(CONNECT_TIME, CONNECT_BACKOFF);
         loop {
             let permit = tokio::time::timeout_at(end, app.events.limit.permits.acquire()).await;
             let permit = permit.map_err(|_| "max_asked requests are in progress")?;
-            match send(app, Some(call), request, token).await {
-                Err(error) if is_unsent(&error) && Instant::now() + CONNECT_INTERVAL < end => {
-                    drop(permit);
-                }
-                result => return result.map_err(|error| error.to_string()),
+            let result = send(app, Some(call), request, token, None).await;
+            drop(permit);
+
+            let is_unsent = result.as_ref().is_err_and(HttpError::is_unsent);
+            match retries.next_pause(None) {
+                Some(pause) if is_unsent => sleep(pause).await,
+                _ => return result.map_err(|error| error.to_string()),
             }
-            sleep(CONNECT_INTERVAL).await;
         }
     }
 

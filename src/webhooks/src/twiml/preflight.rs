@@ -1,6 +1,7 @@
 //! Checks that a TwiML application's storage works, and that MP3 can be encoded.
 
 use callring_runtime::http::Client;
+use callring_runtime::service_errors::ServiceErrors;
 use callring_runtime::util::Finding;
 
 use super::archive::check_encoder;
@@ -13,7 +14,8 @@ pub async fn check(subject: &str, config: &TwimlConfig, client: &Client) -> Vec<
         return Vec::new();
     };
 
-    let checked = async { Storage::new(storage, client.clone())?.check().await };
+    let errors = ServiceErrors::default();
+    let checked = async { Storage::new(storage, client.clone(), errors)?.check().await };
     let mut findings = vec![match Box::pin(checked).await {
         Ok(()) => Finding::ok(
             subject,

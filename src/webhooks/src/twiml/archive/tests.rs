@@ -29,7 +29,7 @@ impl SharedDirectory {
 
     fn archive(&self, account_sid: &str) -> Arc<Archive> {
         let config = StorageConfig::Directory(self.0.clone());
-        let storage = Storage::new(&config, Client::new(false)).unwrap();
+        let storage = Storage::new(&config, Client::new(false), ServiceErrors::default()).unwrap();
         let service = Service::new(ServiceKind::Recording, &"shop");
         Archive::new(storage, account_sid, Tasks::new().errors().clone(), service)
     }

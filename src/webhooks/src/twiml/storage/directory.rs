@@ -10,13 +10,15 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::Bytes;
 use callring_runtime::http::chunks::{self, Chunks};
-use callring_runtime::util::spawn_blocking;
+use callring_runtime::util::{DirectoryThreads, spawn_blocking};
 
+use super::open_file::OpenFile;
 use super::walk::Walk;
 use super::{Keys, Result, StorageError, nesting};
 
 pub(super) struct Directory {
     root: PathBuf,
+    threads: DirectoryThreads,
     /// Whether every member can list nested files: see [`nesting`].
     may_nest: Arc<AtomicBool>,
     /// Whether the flat files of a period are being moved.
@@ -31,12 +33,17 @@ impl Drop for Directory {
 }
 
 /// A file that is being written. It is removed unless it has been renamed.
-struct PartialFile(PathBuf);
+struct PartialFile {
+    path: PathBuf,
+    threads: DirectoryThreads,
+}
 
 impl Drop for PartialFile {
     fn drop(&mut self) {
-        let path = std::mem::take(&mut self.0);
-        drop(spawn_blocking(move || fs::remove_file(path)));
+        let path = std::mem::take(&mut self.path);
+        self.threads
+            .clone()
+            .clean_up(move || drop(fs::remove_file(path)));
     }
 }
 
@@ -56,6 +63,7 @@ impl Directory {
 
         Ok(Self {
             root: path.to_owned(),
+            threads: DirectoryThreads::of(path),
             may_nest: Arc::default(),
             is_nesting: Arc::default(),
         })
@@ -76,8 +84,8 @@ impl Directory {
         operation: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> Result<Option<T>> {
         let path = self.root.join(key);
-        let result = spawn_blocking(move || operation(&path)).await;
-        match result.map_err(io::Error::other).flatten() {
+        let result = self.threads.clone().run(move || operation(&path)).await;
+        match result.flatten() {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             result => result.map(Some).map_err(|error| self.error(key, &error)),
         }
@@ -97,7 +105,7 @@ impl Directory {
         if bytes.is_empty() {
             let nested = nesting::nested_path(key).filter(|_| self.may_nest.load(Relaxed));
             let path = nested.as_deref().unwrap_or(key);
-            self.on_existing(path, create).await.map(drop)
+            self.on_existing(path, |path| create(path).map(drop)).await
         } else {
             self.upload(key, chunks::of(bytes)).await
         }
@@ -106,19 +114,18 @@ impl Directory {
     /// Writes a file so that no member reads a part of it.
     pub(super) async fn upload(&self, key: &str, chunks: Chunks) -> Result<()> {
         let extension = format!("{}.tmp", super::random_name()?);
+        let threads = self.threads.clone();
         let created = self.on_existing(key, move |path| {
-            let partial = path.with_extension(extension);
-            Ok((create(&partial)?, partial))
+            let path = path.with_extension(extension);
+            let file = OpenFile::new(create(&path)?, threads.clone());
+            Ok((file, PartialFile { path, threads }))
         });
         let (file, partial) = created.await?;
-        let guard = PartialFile(partial.clone());
 
-        let written = chunks::write(chunks, file).await;
-        let file = written.map_err(|error| self.error(key, &error))?;
-        let finish = move |path: &Path| file.sync_all().and_then(|()| fs::rename(partial, path));
-        self.on_existing(key, finish).await?;
-        drop(guard);
-        Ok(())
+        let written = file.write(chunks).await;
+        written.map_err(|error| self.error(key, &error))?;
+        self.on_existing(key, move |path| fs::rename(&partial.path, path))
+            .await
     }
 
     pub(super) async fn get(&self, key: &str) -> Result<Option<Bytes>> {
@@ -131,11 +138,13 @@ impl Directory {
     }
 
     pub(super) async fn download(&self, key: &str, range: Range<u64>) -> Result<Chunks> {
+        let threads = self.threads.clone();
         let opened = self.on_existing(key, move |path| {
             let mut file = File::open(path)?;
-            file.seek(SeekFrom::Start(range.start)).map(|_| file)
+            file.seek(SeekFrom::Start(range.start))?;
+            Ok(OpenFile::new(file, threads))
         });
-        let rest = chunks::of_reader(Box::new(opened.await?));
+        let rest = opened.await?.into_chunks();
         Ok(chunks::section(rest, 0, range.end - range.start))
     }
 

@@ -3,16 +3,23 @@
 //! A configured URL does not show whether its bucket is named in the path or in the host. Each
 //! interpretation is a [`Location`]. Objects have the same URL in both, but listings do not, so
 //! [`S3::list`] tries them in turn and remembers the one that works.
+//!
+//! Every request is safe to repeat, and is retried within its time limit.
+
+mod download;
+#[cfg(test)]
+mod tests;
+mod upload;
 
 use std::fmt::Display;
-use std::ops::Range;
+use std::path::Path;
 use std::sync::OnceLock;
 use std::time::Duration;
 
 use bytes::Bytes;
-use callring_runtime::http::chunks::{self, Chunks};
-use callring_runtime::http::{Client, Content, Url};
+use callring_runtime::http::{Client, Content, HttpError, Retries, RetryOn, Url};
 use callring_runtime::pki;
+use callring_runtime::util::{Bulkhead, BulkheadLimits, DirectoryThreads};
 use hyper::header::CONTENT_LENGTH;
 use hyper::{Method, Response, StatusCode};
 use rusty_s3::actions::{ListObjectsV2, ListObjectsV2Response};
@@ -22,20 +29,26 @@ use tokio::time::{Instant, timeout};
 use super::config::{BucketConfig, Location};
 use super::{Keys, Result, StorageError};
 
-/// The size limits of a small object or a listing, and of the part of an error that is read.
+/// The size limit of a small object or a listing.
 const RESPONSE_MAX: usize = 4 << 20;
-const ERROR_MAX: usize = 4 << 10;
 /// The time for a response. It is below the 15 s of a request to the REST API.
 const TIMEOUT: Duration = Duration::from_secs(10);
-const UPLOAD_TIMEOUT: Duration = Duration::from_secs(110);
+const REQUEST_LIMITS: BulkheadLimits = BulkheadLimits {
+    running: 128,
+    waiting: 1_024,
+    hangs_after: Duration::from_secs(5),
+};
+/// The most responses of one listing. A store may return pages without keys.
+const PAGES_MAX: usize = 1_000;
 /// For how long a signature is valid. It allows for the usual difference of clocks.
 const VALIDITY: Duration = Duration::from_secs(900);
-const LIST_ROOT: &str = "<ListBucketResult";
 const NAMESPACE: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
 
 pub(super) struct S3 {
     config: BucketConfig,
     client: Client,
+    requests: Bulkhead,
+    uploads: Bulkhead,
     /// The index of the location at which a listing has succeeded.
     working_location: OnceLock<usize>,
 }
@@ -63,11 +76,16 @@ fn url_of(signed: &url::Url) -> Result<Url> {
     url.map_err(|reason: &str| StorageError(reason.to_owned()))
 }
 
-/// Parses a listing. Stores differ in its namespace, and the parser accepts only that of AWS.
-fn parse_listing(body: &[u8]) -> Option<ListObjectsV2Response> {
-    let (_, rest) = str::from_utf8(body).ok()?.split_once(LIST_ROOT)?;
+/// Returns the document with this root element in the namespace of AWS. Stores differ in their
+/// namespace, and the parsers accept only that one.
+fn in_aws_namespace(root: &str, body: &[u8]) -> Option<String> {
+    let (_, rest) = str::from_utf8(body).ok()?.split_once(&format!("<{root}"))?;
     let (_, content) = rest.split_once('>')?;
-    ListObjectsV2::parse_response(&format!(r#"{LIST_ROOT} xmlns="{NAMESPACE}">{content}"#)).ok()
+    Some(format!(r#"<{root} xmlns="{NAMESPACE}">{content}"#))
+}
+
+fn parse_listing(body: &[u8]) -> Option<ListObjectsV2Response> {
+    ListObjectsV2::parse_response(&in_aws_namespace("ListBucketResult", body)?).ok()
 }
 
 fn parse_credentials(text: &str) -> Option<Credentials> {
@@ -78,33 +96,41 @@ fn parse_credentials(text: &str) -> Option<Credentials> {
     }
 }
 
+fn read_credentials(path: &Path) -> Result<Credentials> {
+    let text = pki::secret(path).map_err(|error| StorageError(error.to_string()))?;
+    parse_credentials(&text).ok_or_else(|| {
+        StorageError(format!(
+            "{}: expected ACCESS_KEY_ID SECRET_ACCESS_KEY, and optionally SESSION_TOKEN",
+            path.display()
+        ))
+    })
+}
+
 impl S3 {
     pub(super) fn new(config: &BucketConfig, client: Client) -> Result<Self> {
-        let this = Self {
+        read_credentials(&config.key_file)?;
+        Ok(Self {
             config: config.clone(),
             client,
+            requests: Bulkhead::new(REQUEST_LIMITS),
+            uploads: Bulkhead::new(upload::LIMITS),
             working_location: OnceLock::new(),
-        };
-        this.credentials()?;
-        Ok(this)
-    }
-
-    /// Reads the file for each request, so that a new key needs no reload.
-    fn credentials(&self) -> Result<Credentials> {
-        let path = &self.config.key_file;
-        let text = pki::secret(path).map_err(|error| StorageError(error.to_string()))?;
-        parse_credentials(&text).ok_or_else(|| {
-            StorageError(format!(
-                "{}: expected ACCESS_KEY_ID SECRET_ACCESS_KEY, and optionally SESSION_TOKEN",
-                path.display()
-            ))
         })
     }
 
+    /// Reads the file for each request, so that a new key needs no reload.
+    async fn credentials(&self) -> Result<Credentials> {
+        let path = &self.config.key_file;
+        let owned = path.clone();
+        let read = DirectoryThreads::of_file(path).run(move || read_credentials(&owned));
+        read.await
+            .map_err(|error| StorageError(format!("{}: {error}", path.display())))?
+    }
+
     /// Returns the signed URL of a request for an object, which is the same at each location.
-    fn object_url(&self, method: &Method, key: &str) -> Result<Url> {
+    async fn object_url(&self, method: &Method, key: &str) -> Result<Url> {
         let Location { bucket, prefix } = &self.config.locations[0];
-        let credentials = self.credentials()?;
+        let credentials = self.credentials().await?;
         let key = &format!("{prefix}{key}");
         let credentials = Some(&credentials);
         url_of(&match *method {
@@ -115,6 +141,45 @@ impl S3 {
         })
     }
 
+    /// Makes the attempts of a request to `url` within the bucket's bulkhead and the time `limit`.
+    async fn send<B, F>(
+        &self,
+        url: &Url,
+        limit: Duration,
+        attempt: impl FnMut() -> F,
+    ) -> Result<Response<B>>
+    where
+        F: Future<Output = std::result::Result<Response<B>, HttpError>>,
+    {
+        let sent = Retries::within(limit).send(RetryOn::ServerErrors, attempt);
+        let limited = async { self.requests.run(sent).await? };
+        timeout(limit, Box::pin(limited))
+            .await
+            .map_err(|_| error(url, "no response"))?
+            .map_err(|reason| error(url, reason))
+    }
+
+    /// Makes one attempt of a request whose response is small.
+    async fn exchange(
+        &self,
+        method: &Method,
+        url: &Url,
+        body: &Bytes,
+    ) -> std::result::Result<Response<Bytes>, HttpError> {
+        let length = body.len().to_string();
+        // A store needs the length of an empty body too.
+        let mut headers = Vec::new();
+        if matches!(*method, Method::PUT | Method::POST) {
+            headers.push(("content-length", &*length));
+        }
+
+        let content = &mut || Content::new(&headers, body.clone());
+        let target = (method.clone(), url);
+        self.client
+            .exchange(target, Some(&[]), content, RESPONSE_MAX)
+            .await
+    }
+
     /// Returns a successful response, or `None` for an object that does not exist.
     async fn send_buffered(
         &self,
@@ -122,23 +187,12 @@ impl S3 {
         url: &Url,
         body: Bytes,
     ) -> Result<Option<Response<Bytes>>> {
+        let limit = TIMEOUT + upload::transfer_time(body.len());
+        let response = self
+            .send(url, limit, || self.exchange(&method, url, &body))
+            .await?;
+
         let is_head = method == Method::HEAD;
-        let length = body.len().to_string();
-        // A store needs the length of an empty object too.
-        let mut headers = Vec::new();
-        if method == Method::PUT {
-            headers.push(("content-length", &*length));
-        }
-
-        let content = &mut || Content::new(&headers, body.clone());
-        let sent = self
-            .client
-            .exchange((method, url), Some(&[]), content, RESPONSE_MAX);
-        let response = timeout(TIMEOUT, Box::pin(sent))
-            .await
-            .map_err(|_| error(url, "no response"))?
-            .map_err(|reason| error(url, reason))?;
-
         match response.status() {
             status if status.is_success() => Ok(Some(response)),
             StatusCode::NOT_FOUND if is_head || error_code(response.body()) == "NoSuchKey" => {
@@ -148,53 +202,20 @@ impl S3 {
         }
     }
 
-    /// Sends a request with a large body or a large response, without buffering either. Returns the
-    /// response if it is successful.
-    async fn send_streaming(
-        &self,
-        method: Method,
-        key: &str,
-        header: [&str; 2],
-        upload: Option<Chunks>,
-    ) -> Result<Response<Chunks>> {
-        let url = &self.object_url(&method, key)?;
-        let limit = upload.as_ref().map_or(TIMEOUT, |_| UPLOAD_TIMEOUT);
-        let content = Content::new(&[header.into()], Bytes::new());
-        let response = timeout(limit, self.client.stream(method, url, content, upload))
-            .await
-            .map_err(|_| error(url, "no response"))?
-            .map_err(|reason| error(url, reason))?;
-
-        let status = response.status();
-        if status.is_success() {
-            return Ok(response);
-        }
-        let body = chunks::collect(response.into_body(), ERROR_MAX).await;
-        Err(refusal(url, status, &body.unwrap_or_default()))
-    }
-
     pub(super) async fn put(&self, key: &str, bytes: Bytes) -> Result<()> {
-        let url = self.object_url(&Method::PUT, key)?;
+        let url = self.object_url(&Method::PUT, key).await?;
         let response = self.send_buffered(Method::PUT, &url, bytes).await?;
         response.map(drop).ok_or_else(|| error(&url, "NoSuchKey"))
     }
 
-    pub(super) async fn upload(&self, key: &str, length: u64, chunks: Chunks) -> Result<()> {
-        let header = ["content-length", &length.to_string()];
-        let response = self
-            .send_streaming(Method::PUT, key, header, Some(chunks))
-            .await;
-        response.map(drop)
-    }
-
     pub(super) async fn get(&self, key: &str) -> Result<Option<Bytes>> {
-        let url = self.object_url(&Method::GET, key)?;
+        let url = self.object_url(&Method::GET, key).await?;
         let response = self.send_buffered(Method::GET, &url, Bytes::new()).await?;
         Ok(response.map(Response::into_body))
     }
 
     pub(super) async fn length(&self, key: &str) -> Result<Option<u64>> {
-        let url = self.object_url(&Method::HEAD, key)?;
+        let url = self.object_url(&Method::HEAD, key).await?;
         let Some(response) = self.send_buffered(Method::HEAD, &url, Bytes::new()).await? else {
             return Ok(None);
         };
@@ -207,22 +228,8 @@ impl S3 {
             .ok_or_else(|| error(&url, "no Content-Length"))
     }
 
-    pub(super) async fn download(&self, key: &str, range: Range<u64>) -> Result<Chunks> {
-        let header = ["range", &format!("bytes={}-{}", range.start, range.end - 1)];
-        let response = self.send_streaming(Method::GET, key, header, None).await?;
-
-        // A server may ignore Range (RFC 9110 14.2).
-        let is_partial = response.status() == StatusCode::PARTIAL_CONTENT;
-        let skipped = if is_partial { 0 } else { range.start };
-        Ok(chunks::section(
-            response.into_body(),
-            skipped,
-            range.end - range.start,
-        ))
-    }
-
     pub(super) async fn delete(&self, key: &str) -> Result<()> {
-        let url = self.object_url(&Method::DELETE, key)?;
+        let url = self.object_url(&Method::DELETE, key).await?;
         self.send_buffered(Method::DELETE, &url, Bytes::new())
             .await
             .map(drop)
@@ -250,6 +257,7 @@ impl S3 {
         listed
     }
 
+    /// Follows the continuation tokens until it has `limit` keys or the listing ends.
     async fn list_at(
         &self,
         index: usize,
@@ -258,57 +266,43 @@ impl S3 {
         limit: usize,
     ) -> Result<Keys> {
         let Location { bucket, prefix } = &self.config.locations[index];
-        let credentials = self.credentials()?;
-        let mut action = bucket.list_objects_v2(Some(&credentials));
-        action.with_prefix(format!("{prefix}{directory}/"));
-        action.with_max_keys(limit);
-        if !after.is_empty() {
-            action.with_start_after(format!("{prefix}{after}"));
+        let credentials = self.credentials().await?;
+        let mut keys = Vec::new();
+        let mut token: Option<String> = None;
+
+        for _ in 0..PAGES_MAX {
+            let mut action = bucket.list_objects_v2(Some(&credentials));
+            action.with_prefix(format!("{prefix}{directory}/"));
+            action.with_max_keys(limit);
+            match &token {
+                Some(token) => action.with_continuation_token(token.clone()),
+                None if after.is_empty() => {}
+                None => action.with_start_after(format!("{prefix}{after}")),
+            }
+            let url = url_of(&action.sign(VALIDITY))?;
+
+            let response = self.send_buffered(Method::GET, &url, Bytes::new()).await?;
+            let page = response
+                .and_then(|response| parse_listing(response.body()))
+                .ok_or_else(|| error(&url, "the response is not a bucket's listing"))?;
+            let next = page.next_continuation_token;
+            if next.is_some() && next == token {
+                return Err(error(&url, "the listing repeats its continuation token"));
+            }
+
+            let objects = page.contents.iter();
+            let listed = objects.filter_map(|object| object.key.strip_prefix(prefix));
+            // A store that ignores `after` must not make its reader loop.
+            keys.extend(listed.filter(|key| *key > after).map(str::to_owned));
+            if keys.len() >= limit || next.is_none() {
+                let has_more = keys.len() > limit || next.is_some();
+                keys.truncate(limit);
+                return Ok(Keys { keys, has_more });
+            }
+            token = next;
         }
-        let url = url_of(&action.sign(VALIDITY))?;
 
-        let response = self.send_buffered(Method::GET, &url, Bytes::new()).await?;
-        let listing = response
-            .and_then(|response| parse_listing(response.body()))
-            .ok_or_else(|| error(&url, "the response is not a bucket's listing"))?;
-
-        let keys = listing
-            .contents
-            .iter()
-            .filter_map(|object| object.key.strip_prefix(prefix));
-        // A store that ignores `after` must not make its reader loop.
-        let keys = Vec::from_iter(keys.filter(|key| *key > after).map(str::to_owned));
-        Ok(Keys {
-            has_more: listing.next_continuation_token.is_some() && !keys.is_empty(),
-            keys,
-        })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn key_file_may_have_a_session_token() {
-        let token = |text| parse_credentials(text).map(|key| key.token().map(str::to_owned));
-        assert_eq!(token("id secret\n"), Some(None));
-        assert_eq!(token("id\r\nsecret\r\na/b=\r\n"), Some(Some("a/b=".into())));
-        assert_eq!((token("id"), token("a b c d")), (None, None));
-    }
-
-    #[test]
-    fn listing_is_read_in_any_namespace_and_nothing_else_is() {
-        for namespace in ["", " xmlns='http://doc.s3.amazonaws.com/2006-03-01'"] {
-            let body = format!(
-                "<?xml version='1.0'?><ListBucketResult{namespace}><Name>b</Name>\
-                 <Contents><Key>a/b</Key></Contents></ListBucketResult>"
-            );
-            let listing = parse_listing(body.as_bytes()).unwrap();
-            assert_eq!(listing.contents[0].key, "a/b");
-        }
-        for body in ["", "<ListAllMyBucketsResult></ListAllMyBucketsResult>"] {
-            assert!(parse_listing(body.as_bytes()).is_none());
-        }
+        let reason = format!("the listing of {directory} has more than {PAGES_MAX} short pages");
+        Err(StorageError(reason))
     }
 }
