@@ -61,6 +61,7 @@ mod audio_streams;
 mod authentication;
 mod browsers;
 mod conferences;
+mod dependencies;
 mod deployment;
 mod diagnostics;
 mod examples;
@@ -99,6 +100,7 @@ fn every_scenario_has_a_test() {
         authentication::scenarios(),
         browsers::scenarios(),
         conferences::scenarios(),
+        dependencies::scenarios(),
         deployment::scenarios(),
         diagnostics::scenarios(),
         examples::scenarios(),

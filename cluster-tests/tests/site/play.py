@@ -35,6 +35,7 @@ import crowds
 import dark
 import deaths
 import delays
+import dependencies
 import deployment
 import dev_phone
 import development
@@ -94,6 +95,7 @@ SCENES.update({**call_queue.SCENES, **consultation.SCENES, **development.SCENES,
 SCENES.update({**conferences.SCENES, **leg_audio.SCENES, **twiml.SCENES})
 SCENES.update({**twiml_accounts.SCENES, **twiml_conferences.SCENES, **twiml_storage.SCENES})
 SCENES.update(twiml_limits.SCENES)
+SCENES.update(dependencies.SCENES)
 SCENES.update({**addresses.SCENES, **lists.SCENES, **readiness.SCENES})
 SCENES.update(planned_stops.SCENES)
 SCENES.update(speech.SCENES)

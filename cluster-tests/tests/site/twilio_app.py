@@ -38,8 +38,8 @@ def say(hz, seconds=1):
     return f"<Say>{hz} {seconds}</Say>"
 
 
-def basic(password=PASSWORD):
-    return {"Authorization": "Basic " + b64encode(f"{ACCOUNT}:{password}".encode()).decode()}
+def basic(password=PASSWORD, account=ACCOUNT):
+    return {"Authorization": "Basic " + b64encode(f"{account}:{password}".encode()).decode()}
 
 
 async def request(method, path, fields=None, body=None, tls=ssl.TLSVersion.TLSv1_3):
