@@ -5,6 +5,7 @@ import json
 import random
 import signal
 import subprocess
+import urllib.request
 import wave
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -112,6 +113,30 @@ async def downloads(path):
     )
 
 
+async def multipart_upload(path):
+    """The MP3 file of a long recording has more than one part. SeaweedFS's own API replaces the
+    audio of a stereo recording with twelve minutes of silence."""
+    sid, seconds = path.rpartition("/")[2], 720
+    with wave.open("long.wav", "w") as file:
+        file.setparams((2, 2, 8000, 0, "NONE", ""))
+        file.writeframes(bytes(32_000 * seconds))
+    url = f"http://{HERE}:{PORT + 3}/buckets/calls/shop/recordings/{sid[:18]}/{sid}"
+    for change in (
+        urllib.request.Request(f"{url}.wav", Path("long.wav").read_bytes(), method="PUT"),
+        urllib.request.Request(f"{url}.mp3", method="DELETE"),
+    ):
+        await asyncio.to_thread(urllib.request.urlopen, change)
+
+    async def encoded():
+        response = await request("GET", f"{path}.mp3")
+        return response.status == 200 and response.body
+
+    mp3 = await until("the MP3 file is stored", encoded)
+    assert len(mp3) > 5 << 20 and abs(len(mp3) / 8000 - seconds) < 0.4
+    # Each frame of 36 ms begins with a sync word, also after the end of the first part.
+    assert set(mp3[::288]) == {0xFF}
+
+
 async def outage(app, server):
     """While the server hangs, only the recording waits."""
     server.send_signal(signal.SIGSTOP)
@@ -179,6 +204,7 @@ async def bucket(site):
 
     first, path = await recorded_by_rest(app)
     await downloads(path)
+    await multipart_upload(path)
     second = await outage(app, server)
     await lists(site, app, [first, second])
 
