@@ -22,6 +22,9 @@ const BACKLOG_MAX: Duration = Duration::from_millis(15);
 const WAIT_WEIGHT: u32 = 3;
 /// Work keeps the shards apart for this multiple of its duration.
 const WORK_WEIGHT: u32 = 2;
+/// The shortest time for which a backlog keeps the shards apart. A pause of the host looks like a
+/// backlog, so only work can keep them apart for longer.
+const APART_MIN: Duration = Duration::from_millis(100);
 /// The longest that past work keeps the shards apart.
 const APART_MAX: Duration = Duration::from_secs(2);
 
@@ -103,12 +106,11 @@ impl Placement {
         let work = meter.count_work(now);
         let latest = now + APART_MAX;
         let extend = |until: u64| {
-            let until = Instant::from_nanos(until);
+            let mut until = Instant::from_nanos(until);
             if self.has_several_shards && meter.backlog >= BACKLOG_MAX {
-                Some(latest.as_nanos())
-            } else {
-                (until > now).then(|| latest.min(until + work * WORK_WEIGHT).as_nanos())
+                until = until.max(now + APART_MIN);
             }
+            (until > now).then(|| latest.min(until + work * WORK_WEIGHT).as_nanos())
         };
 
         let until = &self.apart_until;
@@ -164,5 +166,18 @@ mod tests {
         let mut place_after = |work| placement.update_at(&mut meter, Instant::START + work);
         assert_eq!(place_after(BACKLOG_MAX / 2), SharedThread);
         assert_eq!(place_after(BACKLOG_MAX), OwnThread);
+    }
+
+    #[test]
+    fn shards_return_soon_after_a_pause_of_the_host() {
+        let placement = Placement::new(2, Clock::start());
+        let mut meter = ThreadMeter::default();
+        meter.count_wait(Instant::START);
+        let resumed = Instant::START + BACKLOG_MAX;
+        assert_eq!(placement.update_at(&mut meter, resumed), OwnThread);
+
+        let later = resumed + APART_MIN * 2;
+        meter.count_wait(later);
+        assert_eq!(placement.update_at(&mut meter, later), SharedThread);
     }
 }
