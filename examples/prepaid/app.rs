@@ -89,8 +89,7 @@ impl Hooks for Prepaid {
             return;
         };
 
-        let rounded = duration + Duration::from_millis(500);
-        let seconds = rounded.as_secs().min(call.state.credit_s);
+        let seconds = duration.as_secs().min(call.state.credit_s);
         let url = format!("{}/charges", self.billing_url);
         let charge = json!({ "account": call.state.account, "seconds": seconds });
         call.run_task(CHARGE, Task::post(&url, &charge));

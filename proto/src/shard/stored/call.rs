@@ -66,9 +66,13 @@ impl From<StateV1> for StateV2 {
 
 impl StateV2 {
     fn of(call: &ActiveCall, app_state: Vec<u8>, now: Instant) -> Self {
-        // Rounding down would let a timer fire early after a takeover.
+        // A timer counts from the age as it is stored, and is rounded up. A restored call is thus
+        // never younger when the timer fires than the original would have been.
+        let age_ms = millis(now.since(call.started));
+        let origin = call.started + Duration::from_millis(age_ms.into());
         let round_up = Duration::from_nanos(999_999);
-        let remaining_ms = |(id, at): &(TimerId, Instant)| (*id, millis(at.since(now) + round_up));
+        let remaining_ms =
+            |(id, at): &(TimerId, Instant)| (*id, millis(at.since(origin) + round_up));
 
         let mut peers = call.peers.clone();
         if !call.accounting.is_derivable(&call.sip) {
@@ -81,7 +85,7 @@ impl StateV2 {
                 app: call.app.name().to_owned(),
                 app_state,
                 timers: call.timers.iter().map(remaining_ms).collect(),
-                age_ms: millis(now.since(call.started)),
+                age_ms,
             },
             first_leg_ext: call.sip.first().extra_snapshot(now),
             other_legs: call.sip.snapshot_other_legs(now),

@@ -151,6 +151,17 @@ fn call_is_routed_after_a_task_and_cut_at_its_limit() {
     assert_eq!(shard.outcome(), "200 duration_limit callring");
 }
 
+/// A record has whole milliseconds, and an idle call is restored from it.
+#[test]
+fn restored_call_lasts_as_long_as_its_limit() {
+    let (mut shard, _) = invited("connect, limit 200");
+    shard.advance(Duration::from_micros(700));
+    answer(&mut shard);
+
+    assert!(shard.advance(SECOND * 201).starts_with("BYE to caller"));
+    assert!(journal(&shard).ends_with("Some(200)"));
+}
+
 #[test]
 fn plan_limits_the_duration_without_hooks() {
     let router = |_: &Message, _: Source<'_>| {
