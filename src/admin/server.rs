@@ -393,8 +393,7 @@ async fn calls(handler: Handler, mut params: Params) -> JsonResult<CallsResponse
         peer: params.take("peer"),
         call_id: params.take("call_id"),
         app_version: params.take("app_version"),
-        older_s: None,
-        listing_owners: None,
+        ..CallFilter::default()
     };
 
     params.finish()?;

@@ -7,7 +7,7 @@
 //! and the copy with the highest epoch and version is used. Drains and `safe_to_stop` concern only
 //! this node, and query only its own shards.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -20,7 +20,7 @@ use callring_proto::app::SignalError;
 use callring_proto::base::ids::{CallId, NodeId};
 use callring_proto::base::sort::DynSort as _;
 use callring_proto::cluster::view::{MemberState, Role, View};
-use callring_proto::io::{CallFilter, CallSummary, ControlRequest, ControlResponse, Summary};
+use callring_proto::io::{CallFilter, ControlRequest, ControlResponse, Summary};
 use callring_runtime::config_reader::Setting;
 use callring_runtime::http::server::HttpError;
 use callring_runtime::node::replies::newest;
@@ -383,18 +383,6 @@ impl AdminHandler {
 
     /// Returns the calls of the whole cluster, newest first.
     pub async fn calls(&self, filter: CallFilter) -> CallsResponse {
-        self.calls_where(filter, |_| true).await
-    }
-
-    /// Like [`Self::calls`], but lists only the calls for which `is_wanted` returns true.
-    ///
-    /// The shards receive only `filter`. Each of them therefore stops at the limit before
-    /// `is_wanted` is applied, and the result may lack wanted calls.
-    pub(crate) async fn calls_where(
-        &self,
-        filter: CallFilter,
-        is_wanted: impl Fn(&CallSummary) -> bool,
-    ) -> CallsResponse {
         let limit = filter.limit.min(CALLS_MAX);
         let filter = CallFilter { limit, ..filter };
         let query = |listing_owners| {
@@ -416,7 +404,7 @@ impl AdminHandler {
         // A member that has filled its list may have more calls than it has sent.
         let may_lack_calls = is_any_list_full && calls.len() >= limit;
 
-        calls.retain(is_wanted);
+        calls.retain(|call| filter.matches(call));
         calls.dyn_sort_by_key(|call| (call.age_s, call.key));
         let more = may_lack_calls || calls.len() > limit;
         calls.truncate(limit);
@@ -428,6 +416,31 @@ impl AdminHandler {
                 .collect(),
             more,
             unreachable: replies.unreachable,
+        }
+    }
+
+    /// Returns the keys of all calls that match, and the members that have not replied. The calls
+    /// are fetched from the newest on, as many at a time as the filter's limit allows.
+    pub(crate) async fn call_keys(
+        &self,
+        mut filter: CallFilter,
+    ) -> Result<(BTreeSet<String>, Vec<String>), String> {
+        let mut keys = BTreeSet::new();
+        let mut unreachable = BTreeSet::new();
+        loop {
+            let found = self.calls(filter.clone()).await;
+            let known = keys.len();
+            // Calls only grow older, so the next list overlaps this one and leaves no gap.
+            filter.older_s = found.calls.last().map(|call| call.age_s);
+            keys.extend(found.calls.into_iter().map(|call| call.key));
+            unreachable.extend(found.unreachable);
+
+            if !found.more {
+                return Ok((keys, Vec::from_iter(unreachable)));
+            }
+            if keys.len() == known {
+                return Err("the cluster has too many calls to list them".to_owned());
+            }
         }
     }
 

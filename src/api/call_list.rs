@@ -14,29 +14,14 @@ use super::Api;
 use super::auth::ApiClient;
 use super::call_status::CallStatus;
 use super::calls::retry_later;
-use crate::admin::api::CallsResponse;
 
-/// Returns the calls of an application, newest first. Fails if the list may be incomplete, because
-/// unreachable members may have the only copies of some calls.
-pub(super) async fn calls_of(
-    api: &Api,
-    app: &str,
-    older_s: Option<u64>,
-) -> Result<CallsResponse, String> {
-    let filter = CallFilter {
+/// Returns the filter for as many calls of an application as one list can have.
+pub(super) fn calls_of(app: &str) -> CallFilter {
+    CallFilter {
         limit: usize::MAX,
-        older_s,
+        app: Some(app.to_owned()),
         ..CallFilter::default()
-    };
-    let found = api
-        .call_finder
-        .calls_where(filter, |call| call.app == app)
-        .await;
-    coverage::check(&api.node, &found.unreachable)
-        .await
-        .map_err(|error| error.to_string())?;
-
-    Ok(found)
+    }
 }
 
 pub(super) async fn get(
@@ -44,10 +29,13 @@ pub(super) async fn get(
     Extension(client): Extension<ApiClient>,
 ) -> Result<Response, HttpError> {
     let app = client.allowed_app(&api.apps, None, Right::Read)?;
-    let found = match calls_of(&api, app.config.settings.name, None).await {
-        Ok(found) => found,
-        Err(reason) => return Ok(retry_later(StatusCode::SERVICE_UNAVAILABLE, reason)),
-    };
+    let filter = calls_of(app.config.settings.name);
+    let found = api.call_finder.calls(filter).await;
+    // Unreachable members may have the only copies of some calls.
+    if let Err(error) = coverage::check(&api.node, &found.unreachable).await {
+        let reason = error.to_string();
+        return Ok(retry_later(StatusCode::SERVICE_UNAVAILABLE, reason));
+    }
 
     let calls: Vec<_> = found
         .calls

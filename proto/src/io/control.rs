@@ -95,8 +95,11 @@ pub struct Coverage {
 /// Selects the calls to list. A call must match every field that is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CallFilter {
-    /// The maximum number of calls to return.
+    /// The maximum number of calls to return. The newest ones are returned.
     pub limit: usize,
+    /// Only calls that run this application.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub app: Option<String>,
     /// Only calls that this node owns.
     pub owner: Option<NodeId>,
     /// Only calls in this state.
@@ -150,6 +153,7 @@ impl CallFilter {
             && within(&self.from, &call.from)
             && within(&self.to, &call.to)
             && self.peer.as_ref().is_none_or(of_peer)
+            && self.app.as_ref().is_none_or(|app| *app == call.app)
             && self.call_id.as_ref().is_none_or(|id| *id == call.call_id)
             && (self.app_version.is_none() || self.app_version == call.app_version)
     }

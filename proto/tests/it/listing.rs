@@ -1,7 +1,7 @@
-//! A call stays in the members' lists while it changes its owner.
+//! A member lists its newest calls, and a call stays in the lists while it changes its owner.
 
 use callring_proto::io::{CallFilter, ControlRequest, ControlResponse};
-use callring_testkit::{MS, World};
+use callring_testkit::{MS, SECOND, World};
 
 /// Returns the number of entries in the lists of the running nodes.
 fn entries(world: &mut World) -> usize {
@@ -18,6 +18,39 @@ fn entries(world: &mut World) -> usize {
         other => panic!("{other:?}"),
     };
     nodes.into_iter().map(count).sum()
+}
+
+/// Returns the Call-IDs of the three newest calls of an application.
+fn newest(world: &mut World, app: &str) -> Vec<String> {
+    let filter = CallFilter {
+        limit: 3,
+        app: Some(app.to_owned()),
+        ..CallFilter::default()
+    };
+    match world.control(0, ControlRequest::Calls(filter.into())) {
+        ControlResponse::Calls(calls) => calls.into_iter().map(|call| call.call_id).collect(),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn full_list_has_the_newest_calls_although_older_ones_have_changed_since() {
+    let mut world = World::new(2);
+    let mut tags = Vec::new();
+    for number in 0..20 {
+        let name = format!("c{number}");
+        world.send(0, "INVITE", &name, 1, &format!("i{name}"), "");
+        world.advance(100 * MS);
+        tags.push((world.ack(0, &name, &format!("a{name}")), name));
+        world.advance(2 * SECOND);
+    }
+    for (tag, name) in &tags[..5] {
+        world.send(0, "UPDATE", name, 2, &format!("u{name}"), tag);
+        assert_eq!(world.advance(100 * MS), "200 UPDATE");
+    }
+
+    assert_eq!(newest(&mut world, "ring"), ["c19", "c18", "c17"]);
+    assert!(newest(&mut world, "another").is_empty());
 }
 
 #[test]

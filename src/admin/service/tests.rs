@@ -199,17 +199,15 @@ async fn calls_are_merged() {
     assert!(error.ends_with("; no response from: c"), "{error}");
 }
 
-/// The oldest of three calls is found although the limit is two.
 #[tokio::test(start_paused = true)]
-async fn unwanted_calls_do_not_count_towards_the_limit() {
+async fn keys_of_all_calls_are_fetched_in_several_lists() {
     let handler = handler_of(Arc::default(), 1);
-    let found = handler
-        .calls_where(up_to(2), |call| call.key == key(1))
-        .await;
+    let (keys, unreachable) = handler.call_keys(up_to(2)).await.unwrap();
+    assert_eq!(keys, [1, 2, 3].map(|number| key(number).to_string()).into());
+    assert_eq!(unreachable, ["c"]);
 
-    let call_ids = Vec::from_iter(found.calls.iter().map(|call| &*call.call_id));
-    assert_eq!(call_ids, ["call-1"]);
-    assert!(found.more, "both members have filled their lists");
+    let error = handler.call_keys(up_to(1)).await.unwrap_err();
+    assert_eq!(error, "the cluster has too many calls to list them");
 }
 
 /// Only live members have a share, and a key maps to `copies` of them.

@@ -17,6 +17,7 @@ use axum::http::StatusCode;
 use axum::response::IntoResponse as _;
 use callring_apps::remote::task_payloads::RemoteSignal;
 use callring_proto::app::{OriginateError, SignalError, SignalRejection};
+use callring_proto::io::CallFilter;
 use callring_runtime::util::{locked, wall};
 use callring_twiml::{
     CallState, EARLY_LEGS_MAX, Update, call_sid, check_update, complete_resource, date, is_sid,
@@ -245,11 +246,16 @@ impl AccountRequest<'_> {
 
     /// Returns the keys of the application's calls, or of those that are at least `older_s` old.
     pub(super) async fn call_keys(&self, older_s: Option<u64>) -> Result<Vec<String>, TwilioError> {
-        let found = calls_of(self.api, self.app.config.settings.name, older_s)
-            .await
-            .map_err(TwilioError::unavailable)?;
-        self.skip_from_now_on(found.unreachable);
-        Ok(found.calls.into_iter().map(|call| call.key).collect())
+        let filter = CallFilter {
+            older_s,
+            ..calls_of(self.app.config.settings.name)
+        };
+        let found = self.api.call_finder.call_keys(filter).await;
+        let (keys, unreachable) = found.map_err(TwilioError::unavailable)?;
+        self.api.call_finder.check_coverage(&unreachable).await?;
+
+        self.skip_from_now_on(unreachable);
+        Ok(Vec::from_iter(keys))
     }
 
     /// Returns the call that has the leg with this `CallSid`, and the leg's number.

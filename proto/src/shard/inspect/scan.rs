@@ -3,8 +3,13 @@
 //! A scan visits the hash ring one segment at a time. It pauses after each batch, so a shard with a
 //! million calls keeps serving SIP. The totals visit only the calls that are not hibernated and the
 //! records that have changed, and are cached in proportion to their cost.
+//!
+//! A listing of calls has the newest ones. A call is at least as old as its record, whose age is
+//! known without decoding. The records are thus decoded from the newest on, until no further one
+//! can be listed.
 
-use std::collections::VecDeque;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 
 use callring_base::ids::CallId;
 use callring_base::map::RING_SEGMENTS;
@@ -26,8 +31,9 @@ const COUNT_BATCH: usize = 4_096;
 /// Totals are cached for this multiple of the time that the count took, so constant polling costs
 /// at most a fifth of a shard's time. A few thousand calls fit in one batch and are never cached.
 const CACHE_FACTOR: u32 = 4;
-/// The calls per batch that are decoded, and that are checked without decoding.
-const DECODE_BATCH: usize = 256;
+/// The calls per batch that are decoded, and that are checked without decoding. The latter are
+/// rounded up to the end of a ring segment.
+const DECODE_BATCH: usize = 64;
 const CHECK_BATCH: usize = 4_096;
 
 /// The totals over all calls.
@@ -51,7 +57,16 @@ trait ScanFilter {
     type Entry;
     /// Whether the scan covers named records, such as users' bindings, instead of calls.
     const IS_NAMED: bool;
+    /// Whether the listing must have the entries of the lowest ranks, and not just any.
+    const IS_RANKED: bool = false;
     fn limit(&self) -> usize;
+    fn rank(_entry: &Self::Entry) -> u64 {
+        0
+    }
+    /// Returns a lower bound of the rank of a record's entry, without decoding it.
+    fn least_rank(_inspector: &Inspector<'_>, _key: CallId, _now: Instant) -> u64 {
+        0
+    }
     /// Returns whether the record may match, without decoding it.
     fn may_match(&self, inspector: &Inspector<'_>, key: CallId) -> bool;
     fn read(&self, inspector: &Inspector<'_>, key: CallId, now: Instant) -> Option<Self::Entry>;
@@ -60,9 +75,18 @@ trait ScanFilter {
 impl ScanFilter for CallFilter {
     type Entry = CallSummary;
     const IS_NAMED: bool = false;
+    const IS_RANKED: bool = true;
 
     fn limit(&self) -> usize {
         self.limit
+    }
+
+    fn rank(call: &CallSummary) -> u64 {
+        call.age_s
+    }
+
+    fn least_rank(inspector: &Inspector<'_>, key: CallId, now: Instant) -> u64 {
+        u64::from(inspector.cx.cluster.records().state_age_ms(key, now) / 1_000)
     }
 
     fn may_match(&self, inspector: &Inspector<'_>, key: CallId) -> bool {
@@ -71,7 +95,7 @@ impl ScanFilter for CallFilter {
     }
 
     fn read(&self, inspector: &Inspector<'_>, key: CallId, now: Instant) -> Option<CallSummary> {
-        let text = [&self.to, &self.from, &self.peer]
+        let text = [&self.to, &self.from, &self.peer, &self.app]
             .into_iter()
             .flatten()
             .next();
@@ -144,9 +168,10 @@ struct ListScan<F: ScanFilter> {
     /// The only ring position at which a match can be.
     position: Option<u64>,
     next_segment: u8,
-    /// The unchecked keys of the previous segment.
-    keys: VecDeque<CallId>,
-    found: Vec<F::Entry>,
+    /// The unread records that may match, each with the lowest rank that it can have.
+    candidates: BinaryHeap<Reverse<(u64, CallId)>>,
+    /// The entries by their rank.
+    found: BTreeMap<(u64, CallId), F::Entry>,
 }
 
 type ListScans<F> = VecDeque<ListScan<F>>;
@@ -255,7 +280,7 @@ fn advance_first<F: ScanFilter>(
     }
 
     let search = searches.pop_front()?;
-    Some((search.requester, search.found))
+    Some((search.requester, search.found.into_values().collect()))
 }
 
 impl TotalsScan {
@@ -302,39 +327,64 @@ impl<F: ScanFilter> ListScan<F> {
             filter,
             position,
             next_segment: 0,
-            keys: VecDeque::new(),
-            found: Vec::new(),
+            candidates: BinaryHeap::new(),
+            found: BTreeMap::new(),
         }
     }
 
-    /// Checks one batch. Returns whether the scan is complete or has reached its limit.
+    /// Checks one batch. Returns whether the listing is complete.
     fn advance(&mut self, inspector: &Inspector<'_>, now: Instant) -> bool {
         let mut reads = 0;
         let mut checks = 0;
-        while self.found.len() < self.filter.limit() {
-            let Some(key) = self.keys.pop_front() else {
-                if self.next_segment == RING_SEGMENTS {
-                    return true;
+        while reads < DECODE_BATCH && checks < CHECK_BATCH {
+            let has_segments = self.next_segment < RING_SEGMENTS;
+            let best = self.candidates.peek().map(|Reverse(candidate)| *candidate);
+            match best {
+                // Any segment may have the newest call.
+                Some((least_rank, key)) if !has_segments || !F::IS_RANKED => {
+                    if !self.has_room_for(least_rank) {
+                        return true;
+                    }
+                    self.candidates.pop();
+                    self.read(inspector, key, now);
+                    reads += 1;
                 }
-                let place = (self.next_segment, RING_SEGMENTS);
-                let segment = inspector.cx.cluster.records().keys_in(place, F::IS_NAMED);
-                let fits = |key: &CallId| self.position.is_none_or(|at| at == key.position);
-                self.keys.extend(segment.filter(fits));
-                self.next_segment += 1;
-                continue;
-            };
-
-            if reads == DECODE_BATCH || checks == CHECK_BATCH {
-                self.keys.push_front(key);
-                return false;
+                _ if has_segments => checks += self.check_segment(inspector, now),
+                _ => return true,
             }
-            checks += 1;
-            if !self.filter.may_match(inspector, key) {
-                continue;
-            }
-            reads += 1;
-            self.found.extend(self.filter.read(inspector, key, now));
         }
-        true
+        false
+    }
+
+    /// Adds the next segment's records that may match to the candidates. Returns how many it checked.
+    fn check_segment(&mut self, inspector: &Inspector<'_>, now: Instant) -> usize {
+        let place = (self.next_segment, RING_SEGMENTS);
+        self.next_segment += 1;
+
+        let mut checks = 0;
+        let keys = inspector.cx.cluster.records().keys_in(place, F::IS_NAMED);
+        for key in keys.filter(|key| self.position.is_none_or(|at| at == key.position)) {
+            checks += 1;
+            if self.filter.may_match(inspector, key) {
+                let least_rank = F::least_rank(inspector, key, now);
+                self.candidates.push(Reverse((least_rank, key)));
+            }
+        }
+        checks
+    }
+
+    /// Returns whether an entry of this rank would be among those that are listed.
+    fn has_room_for(&self, rank: u64) -> bool {
+        let last = self.found.last_key_value();
+        self.found.len() < self.filter.limit() || last.is_some_and(|((last, _), _)| rank < *last)
+    }
+
+    fn read(&mut self, inspector: &Inspector<'_>, key: CallId, now: Instant) {
+        if let Some(entry) = self.filter.read(inspector, key, now) {
+            self.found.insert((F::rank(&entry), key), entry);
+        }
+        if self.found.len() > self.filter.limit() {
+            self.found.pop_last();
+        }
     }
 }
