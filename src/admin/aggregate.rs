@@ -79,6 +79,7 @@ fn add(sum: &mut Summary, part: &Summary) {
         yielded_ms,
         in_minority,
         out_of_memory,
+        overloaded,
         invite_reservations,
         registrations,
         registrations_uncovered,
@@ -134,6 +135,7 @@ fn add(sum: &mut Summary, part: &Summary) {
         handed_over_total repaired_total gaps_total claims_refused_total relayed_total
         submitted_total resubmitted_total setups_lost_total fenced_total frames_bad_total
         gate_released_total out_of_memory shared_records shared_uncovered subscriptions ownerless
+        overloaded
     }
 
     // `yielded_ms` is the time since a call or other record last moved to another owner, so the

@@ -329,6 +329,9 @@ pub struct Summary {
     /// 1 if almost no memory is left for new calls.
     #[serde(default)]
     pub out_of_memory: u64,
+    /// Gauge: shards that have shed a message in the last seconds.
+    #[serde(default)]
+    pub overloaded: u64,
     /// Gauge: outputs waiting for replicas.
     pub held: u64,
     /// Gauge: live transactions.

@@ -9,11 +9,13 @@ mod source_pinning;
 use std::fmt::Display;
 
 use callring_proto::base::ids::CallId;
-use callring_proto::base::quota::Quotas;
+use callring_proto::base::quota::{Net, Quotas};
 use callring_proto::base::rng;
-use callring_proto::io::{ControlRequest, ControlResponse, Input};
+use callring_proto::io::{ControlRequest, ControlResponse, Input, Output};
 use callring_proto::sip::locator::Locator;
-use callring_testkit::{CALLER, MS, Request, SECOND, Sent, World, crlf, request, sealer};
+use callring_testkit::{
+    CALLER, MS, Request, SECOND, Sent, UaConnection, World, crlf, request, sealer,
+};
 
 const ATTACKER: &str = "203.0.113.66:5070";
 const CARRIER: &str = "100.1.1.1:5070";
@@ -177,6 +179,27 @@ fn operator_ban_reaches_partitioned_member() {
             let received = exchange(&mut world, (ATTACKER, node), options);
             assert_eq!(received.is_empty(), seconds > 0, "{name} at {node}");
         }
+    }
+}
+
+#[test]
+fn ban_closes_only_the_connections_without_calls() {
+    let mut world = world(1, |_| {});
+    let mut busy = UaConnection::tcp(&mut world, 0, 1);
+    let idle = UaConnection::tcp(&mut world, 0, 2);
+    busy.write(&mut world, request("INVITE", "stands", 1, "i", ""));
+    assert_eq!(world.advance(20 * MS), "200 INVITE");
+    let net = Net::source(busy.flow.remote.ip());
+    world.ask(0, ControlRequest::Ban { net, seconds: 60 });
+
+    let invite = crlf(request("INVITE", "new", 1, "new", ""));
+    let now = world.now;
+    let shard = &mut world.shards_mut(0)[0];
+    for (connection, must_close) in [(&busy, false), (&idle, true)] {
+        assert!(!shard.admits(now, &connection.flow, invite.as_bytes()));
+        let mut outputs = std::iter::from_fn(|| shard.poll_output(now));
+        let is_closed = outputs.any(|output| matches!(output, Output::Close { .. }));
+        assert_eq!(is_closed, must_close);
     }
 }
 

@@ -184,6 +184,30 @@ fn authenticated_register_skips_the_queue() {
     assert!(world.sent.len() < 4_000, "the others still wait");
 }
 
+#[test]
+fn refresh_overtakes_a_flood_of_new_phones() {
+    let mut world = World::early(3);
+    let mut ua = Ua::new(&mut world);
+    ua.register(&mut world, 0, DESK);
+    world.sent.clear();
+    for nth in 0..5_000_u16 {
+        let [high, low] = nth.to_be_bytes();
+        let name = format!("new{nth}");
+        let register = request("REGISTER", &name, 1, &name, "").to("<sip:bob@example.com>");
+        let from = format!("10.1.{high}.{low}:5060");
+        world.packet_from(&from, 0, callring_testkit::crlf(register).into());
+    }
+
+    ua.send_register(&mut world, 0, DESK);
+    world.advance(SECOND);
+    let turn = world
+        .sent
+        .iter()
+        .position(|sent| sent.message.call_id() == "r");
+    assert_eq!(world.sent.len(), 5_001);
+    assert!(turn.is_some_and(|turn| turn < 2_500), "{turn:?}");
+}
+
 /// The summary counts registrations that are unreplicated or still to be handed over.
 #[test]
 fn unreplicated_registrations_are_counted() {

@@ -1,5 +1,5 @@
-//! The findings about each node's own files and addresses: certificates, reloads, passwords and
-//! SIP addresses.
+//! The findings about each node's own load, files and addresses: overload, certificates, reloads,
+//! passwords and SIP addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -28,6 +28,14 @@ pub(super) fn check_nodes(observed: &Observations<'_>, report: &mut Report) {
     check_virtual_ips(observed.nodes, report);
 
     for (name, node) in observed.nodes {
+        if node.summary.overloaded > 0 {
+            let text = format!(
+                "{name} is overloaded and rejects new requests; `callring sources` shows the \
+                 busiest sources. Spread the load over more nodes, or give this one more CPU"
+            );
+            report.degraded("overloaded", name, text);
+        }
+
         if let Some(files) = &node.failed_reload {
             let text = format!(
                 "{name} could not reload {files}, and may fail to restart; run `callring reload` \
@@ -431,6 +439,12 @@ mod tests {
                 cluster
             );
         }
+    }
+
+    #[test]
+    fn overload_degrades() {
+        let found = check(|node| node.summary.overloaded = 1);
+        assert_eq!(found, [(Degraded, "overloaded", "b".into())]);
     }
 
     #[test]

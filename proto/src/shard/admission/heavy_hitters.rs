@@ -10,6 +10,8 @@
 use callring_base::map::{KeyedState, hash_untrusted};
 use callring_base::quota::Net;
 
+use super::reasons::is_overload;
+
 /// The number of sets in the table.
 const SETS: usize = 512;
 /// The number of sources that one set holds.
@@ -76,7 +78,11 @@ pub(super) struct SecondCounts {
     pub(super) messages: u32,
     pub(super) out_of_dialog: u32,
     pub(super) rejected: u32,
+    /// The part of `rejected` that is due to an overload.
+    pub(super) shed: u32,
     pub(super) calls_started: u32,
+    /// Whether one of its logins was accepted.
+    pub(super) has_logged_in: bool,
     /// Rejections that were reported as trace events.
     pub(super) reported: u32,
 }
@@ -85,7 +91,12 @@ impl SecondCounts {
     fn is_flood(self) -> bool {
         let accepted = self.out_of_dialog.saturating_sub(self.rejected);
         let served = accepted.max(self.calls_started);
-        self.rejected >= REJECTED_MAX && served <= self.rejected / 4
+
+        // A source that the node serves has only met its capacity, as in a rush of calls.
+        let is_client = self.calls_started > 0 || self.has_logged_in;
+        let excused = if is_client { self.shed } else { 0 };
+        let rejected = self.rejected.saturating_sub(excused);
+        rejected >= REJECTED_MAX && served <= rejected / 4
     }
 }
 
@@ -119,7 +130,11 @@ pub(super) struct SourceEntry {
 }
 
 impl SourceEntry {
-    pub(super) fn count_rejection(&mut self) {
+    /// Counts a rejection with this counter label.
+    pub(super) fn count_rejection(&mut self, label: &str) {
+        if is_overload(label) {
+            self.current.shed = self.current.shed.saturating_add(1);
+        }
         self.current.rejected = self.current.rejected.saturating_add(1);
         self.rejected = self.rejected.saturating_add(1);
     }

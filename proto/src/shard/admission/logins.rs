@@ -115,6 +115,10 @@ impl AdmissionControl<'_> {
     }
 
     fn count_success(&mut self, request: &Message, endpoint: LoginEndpoint, now: Instant) {
+        if let Some(entry) = self.admission_state.table.find(endpoint.source) {
+            entry.current.has_logged_in = true;
+        }
+
         let logins = &mut self.admission_state.logins;
         if *request.method() == Method::Register {
             logins.registered.insert(endpoint, Learnt::Directly, now);

@@ -64,6 +64,8 @@ const LARGE_MESSAGE_BYTES: usize = 2_048;
 const LARGE_MESSAGE_BUDGET_MIN: u64 = 1 << 20;
 /// Consecutive seconds of flooding after which a source is banned.
 const FLOODING_SECONDS_MAX: u8 = 3;
+/// For how long the status reports an overload after a message was shed.
+const OVERLOAD_REPORT_TIME: Duration = Duration::from_secs(5);
 /// The estimated memory of a hibernated call.
 const HIBERNATED_CALL_BYTES: u64 = 2_048;
 /// The estimated memory of a new call, in addition to `INVITE_COPIES` times its INVITE.
@@ -103,6 +105,8 @@ pub(crate) struct Admission {
     pub(crate) pace: Pace,
     /// Whether inputs are unread for too long: see [`crate::shard::Shard::set_behind`].
     pub(crate) is_behind: bool,
+    /// When a message was last rejected or dropped for overload.
+    last_shed_at: Option<Instant>,
 }
 
 impl Admission {
@@ -117,6 +121,7 @@ impl Admission {
             free_bytes: u64::MAX,
             pace: Pace::default(),
             is_behind: false,
+            last_shed_at: None,
         }
     }
 
@@ -147,10 +152,24 @@ impl Admission {
         self.shedder.is_throttling()
     }
 
-    /// Counts a rejection that the source caused.
-    pub(crate) fn count_rejection(&mut self, flow: &Flow) {
+    /// Returns whether a message was shed recently.
+    pub(crate) fn has_shed(&self, now: Instant) -> bool {
+        self.last_shed_at
+            .is_some_and(|at| now.since(at) < OVERLOAD_REPORT_TIME)
+    }
+
+    /// Returns whether a phone has registered from this address and port recently.
+    pub(crate) fn has_registered(&self, flow: &Flow, now: Instant) -> bool {
+        let source = Net::source(flow.remote.ip());
+        self.logins
+            .registered
+            .has_port(source, flow.remote.port(), now)
+    }
+
+    /// Counts a rejection that the source caused. `label` names its kind.
+    pub(crate) fn count_rejection(&mut self, flow: &Flow, label: &str) {
         if let Some(entry) = self.table.find(Net::source(flow.remote.ip())) {
-            entry.count_rejection();
+            entry.count_rejection(label);
         }
     }
 
@@ -289,7 +308,14 @@ pub(crate) struct AdmissionControl<'a> {
 
 impl AdmissionControl<'_> {
     /// Charges an unparsed message to its source. Returns false if it must be dropped.
-    pub(crate) fn admit_unparsed(&mut self, flow: &Flow, bytes: &[u8], now: Instant) -> bool {
+    /// `is_proven` returns whether a call or a registration was accepted on the flow's connection.
+    pub(crate) fn admit_unparsed(
+        &mut self,
+        flow: &Flow,
+        bytes: &[u8],
+        is_proven: impl FnOnce() -> bool,
+        now: Instant,
+    ) -> bool {
         // Without quotas, no source is limited individually.
         if self.apps.configured_quotas().is_none() {
             return true;
@@ -346,10 +372,9 @@ impl AdmissionControl<'_> {
             shedder.observe(entry.load.per_tick() / weight);
         }
         shedder.count(passes);
+        let label = if is_banned { "banned" } else { "over_share" };
         if !passes {
-            entry.count_rejection();
-            let label = if is_banned { "banned" } else { "over_share" };
-            self.stats.rejected.count(label);
+            entry.count_rejection(label);
         }
 
         // Even a rejection takes time that the dialogs now need. The sender retransmits.
@@ -361,17 +386,20 @@ impl AdmissionControl<'_> {
         if entry.flooding_seconds >= FLOODING_SECONDS_MAX {
             self.ban_flood(flow, now);
         }
+        if !passes {
+            self.count_rejected(label);
+        }
 
         if !is_banned {
             if passes && is_excess && !self.may_be_emergency(flow, bytes) {
-                self.stats.rejected.count("overloaded");
+                self.count_rejected("overloaded");
                 return false;
             }
             return passes;
         }
         // A banned source may only continue its calls. Its connection is closed if it sends
-        // anything else, unless we have opened that connection (`is_ours`).
-        if !in_dialog && flow.is_stream() && !flow.is_ours() {
+        // anything else, unless that connection may carry calls.
+        if !in_dialog && flow.is_stream() && !flow.is_ours() && !is_proven() {
             self.outbox.push(Output::Close {
                 flow: flow.clone(),
                 graceful: false,

@@ -7,6 +7,11 @@
 
 use callring_base::reason::Reason;
 
+/// Returns whether a rejection with this label means that the shard lacks time.
+pub(super) fn is_overload(label: &str) -> bool {
+    matches!(label, "over_share" | "overloaded")
+}
+
 /// Returns the reason code of a request that was rejected with `status` under a counter label.
 pub(super) fn reason_of(label: &str, status: u16) -> Reason {
     match (label, status) {

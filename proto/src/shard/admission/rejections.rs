@@ -16,7 +16,7 @@ use callring_sip::message::Message;
 use callring_sip::method::Method;
 
 use super::AdmissionControl;
-use super::reasons::{explanation_of, reason_of};
+use super::reasons::{explanation_of, is_overload, reason_of};
 use crate::io::{Output, RejectedRequest, Step};
 use crate::shard::common::{position_key, truncate_text};
 
@@ -46,12 +46,20 @@ fn parties(request: &Message) -> [&str; 2] {
 }
 
 impl AdmissionControl<'_> {
+    /// Counts a rejected or dropped message under `label`, without charging its source.
+    pub(crate) fn count_rejected(&mut self, label: &'static str) {
+        self.stats.rejected.count(label);
+        if is_overload(label) {
+            self.admission_state.last_shed_at = Some(self.admission_state.now);
+        }
+    }
+
     /// Counts and logs a dropped message, and charges it to its source. It emits no trace event.
     /// Unauthenticated sources can cause any number of these lines, so the log output is
     /// rate-limited downstream.
     pub(crate) fn charge_and_log_drop(&mut self, label: &'static str, flow: &Flow) {
-        self.stats.rejected.count(label);
-        self.admission_state.count_rejection(flow);
+        self.count_rejected(label);
+        self.admission_state.count_rejection(flow, label);
         let source = flow.remote;
         // The status 0 stands for no response.
         let text = explanation_of(label, 0).unwrap_or(label);
@@ -81,7 +89,7 @@ impl AdmissionControl<'_> {
         label: &'static str,
         reason: Reason,
     ) {
-        self.stats.rejected.count(label);
+        self.count_rejected(label);
 
         // These 503s are for limits of the source itself. `over_share` means that the source is
         // among the busiest during an overload.
@@ -94,7 +102,7 @@ impl AdmissionControl<'_> {
                 | "login_blocked"
         );
         if status != 503 || is_source_limit {
-            self.admission_state.count_rejection(flow);
+            self.admission_state.count_rejection(flow, label);
         } else if matches!(label, "gate" | "calls" | "setups" | "alone") {
             // `gate` means that too many outputs wait for replication, and `alone` that no other
             // member can hold a replica.

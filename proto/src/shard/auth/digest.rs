@@ -169,7 +169,7 @@ impl Authenticator<'_> {
 
     /// Counts, logs and reports a failed login. The response does not reveal the `reason`.
     fn on_failed_login(&mut self, request: &Message, flow: &Flow, user: &str, reason: Reason) {
-        self.admission_state.count_rejection(flow);
+        self.admission_state.count_rejection(flow, "login");
         tracing::warn!(
             target: "callring::login",
             method = %request.method(),

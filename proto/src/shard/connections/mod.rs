@@ -108,6 +108,12 @@ impl ConnectionTable {
         self.open.get_mut(&flow.connection.as_ref()?.number)
     }
 
+    /// Returns whether a call or a registration was accepted on the flow's connection.
+    pub(crate) fn is_proven(&self, flow: &Flow) -> bool {
+        let state = flow.id().and_then(|id| self.open.get(&id.number));
+        state.is_some_and(|state| state.is_proven)
+    }
+
     pub(crate) fn is_open(&self, flow: &Flow) -> bool {
         flow.id()
             .is_some_and(|id| self.open.contains_key(&id.number))

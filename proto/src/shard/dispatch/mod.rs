@@ -357,7 +357,11 @@ impl Shard {
     /// Charges a message to its source before it is parsed. If this returns false, drop the message
     /// instead of passing it as [`Input::Sip`].
     pub fn admits(&mut self, now: Instant, flow: &Flow, bytes: &[u8]) -> bool {
-        self.cx.admission().admit_unparsed(flow, bytes, now)
+        self.cx.admission_state.now = now;
+        let is_proven = || self.connections.is_proven(flow);
+        self.cx
+            .admission()
+            .admit_unparsed(flow, bytes, is_proven, now)
     }
 
     /// Returns the key of the call of an incoming or outgoing message, if that call is traced. If

@@ -51,7 +51,7 @@ impl IngressHandler<'_> {
             self.backlog.pop_next()?
         };
         if queued.is_stale(now) {
-            self.cx.stats.rejected.count("overloaded");
+            self.cx.admission().count_rejected("overloaded");
             return Some(Dequeued::default());
         }
 
@@ -130,7 +130,7 @@ impl IngressHandler<'_> {
         let InboundRequest { request, flow, .. } = &inbound;
         // A phone retransmits its REGISTER, whereas after a 503 it may stay away for minutes.
         if *request.method() == Method::Register {
-            self.cx.stats.rejected.count("overloaded");
+            self.cx.admission().count_rejected("overloaded");
             return None;
         }
 

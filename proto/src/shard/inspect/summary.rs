@@ -51,6 +51,7 @@ pub(crate) fn summary(
         ownerless: gauges.ownerless,
         yielded_ms: cx.cluster.records().yielded_ms(now),
         out_of_memory: u64::from(cx.admission_state.is_out_of_memory()),
+        overloaded: u64::from(cx.admission_state.has_shed(now)),
         in_minority: u64::from(cx.cluster.connectivity().is_in_minority()),
         held: gauges.held,
         transactions: totals.transactions,

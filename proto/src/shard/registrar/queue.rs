@@ -6,6 +6,7 @@
 //! Under normal load, a REGISTER bypasses the queue. Once a burst arrives, the shard has no time
 //! or replication is congested, they are queued and served between other inputs. A UA's retry with
 //! credentials has the same Call-ID and the next CSeq, and is served ahead of first attempts.
+//! Among those, the refreshes of registered UAs come first, so that their bindings do not expire.
 
 use std::collections::VecDeque;
 
@@ -55,6 +56,8 @@ impl QueuedRegister {
 /// The REGISTERs queued on one shard, oldest first.
 pub(crate) struct RegisterQueue {
     queue: VecDeque<QueuedRegister>,
+    /// The first attempts from ports at which a UA has registered.
+    refreshes: VecDeque<QueuedRegister>,
     /// The REGISTERs that respond to our challenges. They have priority, or their nonce would
     /// become stale in the queue.
     retries: VecDeque<QueuedRegister>,
@@ -77,6 +80,7 @@ impl RegisterQueue {
     pub(crate) fn new(hasher: KeyedState) -> Self {
         Self {
             queue: VecDeque::new(),
+            refreshes: VecDeque::new(),
             retries: VecDeque::new(),
             expected_retries: Map::with_hasher(hasher),
             hasher,
@@ -112,7 +116,7 @@ impl RegisterQueue {
         hash_untrusted(&(request.call_id(), cseq), &self.hasher)
     }
 
-    fn push(&mut self, inbound: &InboundRequest, now: Instant) {
+    fn push(&mut self, inbound: &InboundRequest, is_refresh: bool, now: Instant) {
         let hash = hash_untrusted(&(inbound.flow.remote, &inbound.bytes), &self.hasher);
         let is_retransmission = self.hashes.insert(hash, ()).is_some();
         if is_retransmission {
@@ -137,6 +141,8 @@ impl RegisterQueue {
             self.expected_retries
                 .remove(&(request_hash % EXPECTED_RETRIES_MAX));
             self.retries.push_back(queued);
+        } else if is_refresh {
+            self.refreshes.push_back(queued);
         } else {
             self.queue.push_back(queued);
         }
@@ -144,14 +150,15 @@ impl RegisterQueue {
     }
 
     fn pop(&mut self) -> Option<QueuedRegister> {
-        let retry = self.retries.pop_front();
-        let queued = retry.or_else(|| self.queue.pop_front())?;
+        let by_priority = [&mut self.retries, &mut self.refreshes, &mut self.queue];
+        let queued = by_priority.into_iter().find_map(VecDeque::pop_front)?;
         self.hashes.remove(&queued.hash);
         self.bytes = self.bytes.saturating_sub(queued.size());
 
         if self.hashes.is_empty() {
             // Free the memory of the burst.
             self.queue = VecDeque::new();
+            self.refreshes = VecDeque::new();
             self.next_batch_at = None;
         }
         Some(queued)
@@ -175,9 +182,10 @@ impl RegisterQueue {
             cx.admission()
                 .charge_and_log_drop("over_share", &inbound.flow);
         } else if self.bytes < BYTES_MAX {
-            self.push(inbound, now);
+            let is_refresh = cx.admission_state.has_registered(&inbound.flow, now);
+            self.push(inbound, is_refresh, now);
         } else {
-            cx.stats.rejected.count("overloaded");
+            cx.admission().count_rejected("overloaded");
         }
         true
     }
@@ -221,7 +229,7 @@ impl RegisterQueue {
 
         if now.since(queued.since) >= T1_X64 {
             // Its transaction has timed out.
-            cx.stats.rejected.count("overloaded");
+            cx.admission().count_rejected("overloaded");
         } else if let Some(inbound) = InboundRequest::parse(queued.flow, queued.bytes, 0) {
             if is_first_attempt {
                 // If this REGISTER is challenged, its retry has the next CSeq number.

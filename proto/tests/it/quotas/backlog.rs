@@ -77,6 +77,25 @@ fn only_the_source_that_exceeds_its_share_is_shed() {
 }
 
 #[test]
+fn rush_of_calls_is_reported_and_does_not_get_its_source_banned() {
+    let mut world = busy_world();
+    for round in 0..500 {
+        for nth in 0..5 {
+            invite(&mut world, PHONE, &format!("r{round}-{nth}"), "");
+        }
+        turn(&mut world, round % 10 == 0);
+    }
+    serve_all(&mut world);
+    assert!(count_responses(&world, PHONE, 503) > 2_000);
+    assert_eq!(world.summary(0).overloaded, 1);
+
+    world.shards_mut(0)[0].set_pace(Pace::Unlimited);
+    world.advance(40 * SECOND);
+    assert_eq!(world.summary(0).overloaded, 0);
+    assert!(try_call(&mut world, (PHONE, 0), "after"));
+}
+
+#[test]
 fn emergency_call_is_not_shed_with_the_other_calls_of_its_source() {
     let mut world = busy_world();
     invite(&mut world, CARRIER, "ordinary", "");
