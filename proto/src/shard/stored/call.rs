@@ -26,6 +26,9 @@ use crate::shard::call_state::{ActiveCall, CallSnapshot, SipSnapshot, Unreadable
 const FIRST_VERSION: u8 = 1;
 const UNCOMPRESSED_VERSION: u8 = 2;
 const COMPRESSED_VERSION: u8 = 3;
+/// A larger state is compressed even if it is soon replaced. That costs less than the packets that
+/// it saves on the way to each replica.
+const UNCOMPRESSED_BYTES_MAX: usize = 2_048;
 
 /// The fields are documented on [`CallSnapshot`].
 #[derive(Serialize, Deserialize)]
@@ -153,18 +156,16 @@ impl StateError {
 
 /// Encodes a call as its record's state. `app_state` is from [`ActiveCall::app_state`].
 pub(crate) fn encode_call(call: &ActiveCall, app_state: Vec<u8>, now: Instant) -> Bytes {
-    let is_compressed = call.is_lasting();
-    let mut out = Vec::with_capacity(1_024);
-    if !is_compressed {
-        out.push(UNCOMPRESSED_VERSION);
-    }
+    let mut out = Vec::with_capacity(2 * UNCOMPRESSED_BYTES_MAX);
+    out.push(UNCOMPRESSED_VERSION);
     let written = postcard::to_extend(&StateV2::of(call, app_state, now), out)
         .and_then(|out| append_sections(call, out))
         .expect("writing to a Vec cannot fail");
 
     // No spare capacity: the buffer is kept for the whole call.
+    let is_compressed = call.is_lasting() || written.len() > UNCOMPRESSED_BYTES_MAX;
     Bytes::from(if is_compressed {
-        compress::compress(COMPRESSED_VERSION, &written)
+        compress::compress(COMPRESSED_VERSION, &written[1..])
     } else {
         written.into_boxed_slice()
     })
