@@ -36,6 +36,8 @@ struct Coalescer {
     interval: Option<Duration>,
     /// When the latest pause ended, or will end.
     woken_at: Instant,
+    /// The pauses so far.
+    pauses: u64,
 }
 
 impl Coalescer {
@@ -45,6 +47,7 @@ impl Coalescer {
             messages: 0,
             interval: None,
             woken_at: now,
+            pauses: 0,
         }
     }
 
@@ -66,6 +69,7 @@ impl Coalescer {
         };
 
         self.woken_at = (self.woken_at + interval).max(now);
+        self.pauses += u64::from(self.woken_at > now);
         self.woken_at - now
     }
 }
@@ -75,6 +79,11 @@ pub(super) fn count_messages(count: usize) {
     let mut coalescer = COALESCER.get();
     coalescer.messages = coalescer.messages.saturating_add(count);
     COALESCER.set(coalescer);
+}
+
+/// Returns how often this thread has slept for the rest of an interval.
+pub(super) fn pauses() -> u64 {
+    COALESCER.get().pauses
 }
 
 /// Sleeps for the rest of the interval if the thread is busy. Its runtime calls this when
@@ -112,5 +121,6 @@ mod tests {
         // At a high rate, the socket buffer must not overflow during a pause.
         assert_eq!(pause(BUSY_MESSAGES * 20, WINDOW * 10), zero);
         assert_eq!(pause(0, WINDOW * 10 + work), INTERVAL_MIN - work);
+        assert_eq!(coalescer.pauses, 2);
     }
 }

@@ -16,7 +16,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Context, Poll};
 
 use callring_proto::app::Apps;
 use callring_proto::base::flow::Flow;
@@ -464,43 +464,56 @@ impl<M: ShardMachine> ShardLoop<M> {
             .unwrap_or_else(|| self.clock.now() + Duration::from_hours(1));
         timer.set(self.clock.wake_at(deadline));
 
-        let has_queued_requests = self.machine.has_queued_requests();
-        // A limit of 0 is ready at once, as is right for a batch that the last turn has left.
-        let limit = |is_empty: bool, max: usize| if is_empty { max } else { 0 };
-        let streams_max = limit(self.stream_inputs.is_empty(), STREAMS_PER_TURN);
-        let locals_max = limit(self.local_inputs.is_empty(), LOCALS_PER_TURN);
-
+        let pauses = coalescing::pauses();
         let mut has_waited = false;
         poll_fn(|cx| {
-            let queues = &mut self.queues;
-            // Every source is polled even if an earlier one is ready, so that each fills its batch.
-            let mut ready = timer.poll(cx).is_ready() || has_queued_requests;
-            ready |= queues
-                .fabric
-                .poll_recv_many(cx, &mut self.fabric_inputs, FRAMES_PER_TURN)
-                .is_ready();
-            ready |= queues
-                .streams
-                .poll_recv_many(cx, &mut self.stream_inputs, streams_max)
-                .is_ready();
-            ready |= queues
-                .local
-                .poll_recv_many(cx, &mut self.local_inputs, locals_max)
-                .is_ready();
-            if let Some(link) = &mut self.store {
-                ready |= link.poll_written(cx).is_ready();
-            }
-            for socket in &self.sockets {
-                ready |= socket.poll_ready(cx).is_ready();
-            }
-            if ready {
+            let is_due = timer.poll(cx).is_ready() || self.machine.has_queued_requests();
+            if self.take_inputs(cx) || is_due {
                 return Poll::Ready(());
             }
             has_waited = true;
             Poll::Pending
         })
         .await;
+
+        if coalescing::pauses() != pauses {
+            // The links have yet to read what has arrived during the pause. If they do so first,
+            // one turn and one batch of replication serve the whole interval.
+            tokio::task::yield_now().await;
+            poll_fn(|cx| Poll::Ready(self.take_inputs(cx))).await;
+        }
         has_waited
+    }
+
+    /// Fills the batches for the next turn. Returns whether any source has new input.
+    fn take_inputs(&mut self, cx: &mut Context<'_>) -> bool {
+        // A limit of 0 is ready at once, as is right for a batch that the last turn has left.
+        let limit = |is_empty: bool, max: usize| if is_empty { max } else { 0 };
+        let frames_max = FRAMES_PER_TURN - self.fabric_inputs.len();
+        let streams_max = limit(self.stream_inputs.is_empty(), STREAMS_PER_TURN);
+        let locals_max = limit(self.local_inputs.is_empty(), LOCALS_PER_TURN);
+
+        // Every source is polled even if an earlier one is ready, so that each fills its batch.
+        let queues = &mut self.queues;
+        let mut ready = queues
+            .fabric
+            .poll_recv_many(cx, &mut self.fabric_inputs, frames_max)
+            .is_ready();
+        ready |= queues
+            .streams
+            .poll_recv_many(cx, &mut self.stream_inputs, streams_max)
+            .is_ready();
+        ready |= queues
+            .local
+            .poll_recv_many(cx, &mut self.local_inputs, locals_max)
+            .is_ready();
+        if let Some(link) = &mut self.store {
+            ready |= link.poll_written(cx).is_ready();
+        }
+        for socket in &self.sockets {
+            ready |= socket.poll_ready(cx).is_ready();
+        }
+        ready
     }
 
     /// Processes available inputs up to the per-turn limits, then executes the outputs.
