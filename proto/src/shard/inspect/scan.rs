@@ -356,7 +356,7 @@ impl<F: ScanFilter> ListScan<F> {
         false
     }
 
-    /// Adds the next segment's records that may match to the candidates. Returns how many it checked.
+    /// Adds the next segment's possible matches to the candidates. Returns the number of checks.
     fn check_segment(&mut self, inspector: &Inspector<'_>, now: Instant) -> usize {
         let place = (self.next_segment, RING_SEGMENTS);
         self.next_segment += 1;
