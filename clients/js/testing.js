@@ -334,7 +334,7 @@ class FakeCall {
   #startRecords(leg, records) {
     for (const record of records) {
       record.began ??= this.#now
-      this.#after(record.max_s ?? 3600, `record ${record.name}`, () => this.#recorded(leg, 'time', one => one === record))
+      this.#after(Math.min(record.max_s ?? 86_400, 86_400), `record ${record.name}`, () => this.#recorded(leg, 'time', one => one === record))
     }
   }
 
@@ -415,7 +415,7 @@ class FakeCall {
   #prompt(verb, value, leg) {
     if (leg.stage === 'ringing') this.#up(leg)
     if (verb === 'hold') return this.#hold(leg)
-    if (verb === 'record') return this.#record(leg, { name: 'call', ...value })
+    if (verb === 'record') return this.#record(leg, { name: 'call', scope: 'leg', ...value })
     this.#drop(leg, verb)
     leg[verb] = verb === 'play' ? [value].flat() : { ...value, acceptsDigits: value.digits !== false, digits: '', blankUtterances: 0 }
     if (verb !== 'play') return

@@ -80,7 +80,6 @@ pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListene
 
     assign_relay_routes(check, &raw.routes, &mut app);
     set_twiml_domain(&mut app);
-    check_recording_dir(check, raw, &app);
 
     validate_peer_listeners(check, raw, sip);
     check
@@ -94,35 +93,6 @@ pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListene
 
     apply_open(check, raw, sip, &mut app);
     app
-}
-
-/// Warns of conference rooms that cannot be recorded, because no `[[media]]` sets `recording_dir`.
-/// Other recordings default to the media engine's own directory. That default does not apply to a
-/// room, whose audio is written by the member that hosts it.
-fn check_recording_dir(check: &mut Validator, raw: &RawConfig, app: &AppConfig) {
-    if app
-        .media
-        .iter()
-        .any(|engine| engine.recording_dir.is_some())
-    {
-        return;
-    }
-
-    // An application with `url` or `twiml_url` ignores `conference`, and has a warning for that.
-    // `is_agent` is false for such an application.
-    let uses_room = |name: &str| {
-        app.remotes
-            .iter()
-            .any(|remote| remote.settings.name == name && remote.is_agent())
-    };
-    for remote in &raw.remotes {
-        if let Some(room) = remote.recorded_room()
-            && uses_room(&remote.name.value)
-        {
-            let text = "no room will be recorded; set `recording_dir` in a [[media]] table";
-            check.warn(room, text);
-        }
-    }
 }
 
 /// Gives the TwiML applications the registrar's first domain.

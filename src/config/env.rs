@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use callring_runtime::config_reader::nearest;
 use callring_webhooks::http_client_config::is_proxy_variable;
@@ -92,6 +92,15 @@ impl Env {
     /// Returns the directory for the files that the node keeps over a restart.
     pub(crate) fn state_directory(&self) -> Option<&Path> {
         self.get("CALLRING_STATE").map(Path::new)
+    }
+
+    /// Returns the directory in which the node with this name spools recordings.
+    pub(super) fn recording_spool(&self, node: &str) -> PathBuf {
+        let user = rustix::process::geteuid().as_raw();
+        match self.state_directory() {
+            Some(state) => state.join("recordings"),
+            None => std::env::temp_dir().join(format!("callring-recordings-{user}-{node}")),
+        }
     }
 
     /// Returns the directory for the CDR file.

@@ -105,6 +105,8 @@ pub struct Config {
     pub trace: TraceConfig,
     /// Where CDRs are delivered.
     pub cdr: CdrConfig,
+    /// The directory in which the node keeps recordings until they are delivered.
+    pub(crate) recording_spool: PathBuf,
     /// The settings of outgoing HTTP requests.
     pub(crate) http: Arc<HttpConfig>,
     /// The node's weight on the consistent hash ring, which sets its share of replicas; the default

@@ -85,6 +85,7 @@ pub(super) fn validate(
     let config = Config {
         admin_loopback: raw_admin.loopback(&admin),
         api: RawAdmin::api(raw).validate_api(&name, pki, check),
+        recording_spool: env.recording_spool(&name),
         name,
         zone: placement::short_name(check, "zone", node::ZONE.given(raw)),
         placement: placement::validate(check, raw),

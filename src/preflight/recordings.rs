@@ -1,51 +1,35 @@
-//! Checks that the node can delete recordings after it has delivered them.
+//! Checks that the node can write to its spool of recordings.
 
 use std::path::Path;
 
-use callring_proto::base::sort::DynSort as _;
 use rustix::fs::{Access, access};
+use rustix::io::Errno;
 
 use super::Finding;
 use crate::config::Config;
 
-/// The `--recording-dir` of Debian's rtpengine package.
-const DEFAULT_DIR: &str = "/var/spool/rtpengine";
+const SUBJECT: &str = "recordings";
 
-pub(super) fn check(config: &Config) -> Vec<Finding> {
-    let app = &config.app;
-    if app.remotes.iter().all(|remote| !remote.settings.recordings) {
-        return Vec::new();
-    }
-
-    let mut dirs: Vec<&Path> = app
-        .media
-        .iter()
-        .map(|engine| {
-            engine
-                .recording_dir
-                .as_deref()
-                .unwrap_or(DEFAULT_DIR.as_ref())
-        })
-        .collect();
-    dirs.dyn_sort();
-    dirs.dedup();
-
-    dirs.into_iter().filter_map(check_dir).collect()
+pub(super) fn check(config: &Config) -> Option<Finding> {
+    let mut remotes = config.app.remotes.iter();
+    let records = remotes.any(|remote| remote.settings.recordings);
+    records.then(|| check_dir(&config.recording_spool))
 }
 
-/// Returns `None` if the directory does not exist, which the check of the engine reports.
-fn check_dir(dir: &Path) -> Option<Finding> {
-    let pcaps = dir.join("pcaps");
-    let shown = pcaps.display();
-    match access(&pcaps, Access::WRITE_OK | Access::EXEC_OK) {
-        Ok(()) => Some(Finding::ok("recordings", format!("{shown} is writable"))),
-        Err(rustix::io::Errno::NOENT) => None,
-        Err(error) => Some(Finding::warn(
-            "recordings",
+/// The node creates the directory when it needs it, so this checks the nearest that exists.
+fn check_dir(spool: &Path) -> Finding {
+    let mut results = spool
+        .ancestors()
+        .map(|dir| access(dir, Access::WRITE_OK | Access::EXEC_OK));
+    let shown = spool.display();
+    match results.find(|result| *result != Err(Errno::NOENT)) {
+        Some(Err(error)) => Finding::warn(
+            SUBJECT,
             format!(
-                "cannot write to {shown}: {error}. Delivered recordings will not be deleted; see \
-                 \"Recordings\" in install.md"
+                "cannot write to {shown}: {error}. This node cannot record; set CALLRING_STATE to \
+                 a writable directory"
             ),
-        )),
+        ),
+        _ => Finding::ok(SUBJECT, format!("{shown} is writable")),
     }
 }

@@ -169,7 +169,7 @@ async fn run_node(
     let mut node_config = node_config(config, &source.cdrs, identity)?;
     let mut remotes = prepare_remotes(config, &node_config.tasks).await?;
     let apps = remotes.apps.clone();
-    let streams = Streams::new(&apps, &engines);
+    let streams = Streams::new(&apps, &engines, config.recording_spool.clone());
     node_config.tasks =
         callring_media::task::add_media_tasks(apps.tasks(node_config.tasks), &engines, &streams);
 
@@ -266,6 +266,7 @@ async fn run_node(
         if let Err(timeout) = node.stop_after(waiting).await {
             warn!("{timeout}; other members take over the calls that they have replicas of");
         }
+        streams.flush_recordings().await;
         drop(admin_stop);
         // Do not wait for clients that keep their connection open.
         serving.abort();

@@ -196,6 +196,8 @@ impl NodeProcess {
             .args(["--log-level", log_level])
             // Do not inherit `CALLRING_*` settings that are meant for the user's own node.
             .env_clear()
+            // The node's spool of recordings is then deleted with its other files.
+            .envs(config.parent().map(|dir| ("TMPDIR", dir)))
             .envs(own_variables)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())

@@ -416,7 +416,7 @@ class FakeCall:
         for record in records:
             record.setdefault("began", self._now)
             kind = f"record {record['name']}"
-            self._after(record.get("max_s", 3600), kind, name, self._recorded, "time", [record])
+            self._after(min(record.get("max_s", 86_400), 86_400), kind, name, self._recorded, "time", [record])
 
     def _length(self, prompts: list[str]) -> int:
         return sum(_milliseconds(one) for one in prompts if one not in self._missing)
@@ -540,7 +540,7 @@ class FakeCall:
             self._stop_clocks(name, "collect")
         elif verb == "record":
             _check_requires(verb, value, "transcribe", "language")
-            new = {"name": "call", **value}
+            new = {"name": "call", "scope": "leg", **value}
             assert new.get("channels", 1) == 1 or new.get("scope") == "leg", 'record: channels: 2 requires "scope": "leg"'
             self._stop_records(lambda one: one["name"] == new["name"] or "leg" not in (one.get("scope"), new.get("scope")))
             leg.records.insert(len(leg.records) * (new.get("scope") == "leg"), new)

@@ -63,7 +63,7 @@ fn schema_and_parser_accept_the_same_input() {
         {"join": ["a", "b"], "keep": true}, {"dial": {"to": "sip:a@b", "keep": "a"}},
         {"stream": {"url": "https://a"}}, {"stream": {"url": ["a"]}}, {"stream": {"listen": true}},
         {"stream": {"parameters": {"a": 1}}}, {"stream": {"parameters": {"callring_leg": "a"}}},
-        {"say": "a", "voice": ""}, {"dtmf": "1", "voice": "v"}, {"record": {"channels": 2}},
+        {"say": "a", "voice": ""}, {"dtmf": "1", "voice": "v"}, {"record": {"channels": 2, "scope": "call"}},
         {"stop": {"name": "a"}}, {"shared": {}}, {"shared": {"name": "a", "ttl_s": 5}},
         {"shared": {"name": "a", "value": 1, "if_version": 1}},
         {"conference": {}}, {"conference": {"name": "a", "max": 1}},

@@ -11,7 +11,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from documented_apps import Deployment
-from hosts import VIRTUAL, Node, Site, run, until, written
+from hosts import VIRTUAL, Node, Site, run, spooled, until, written
 from phones import Pjsip
 from screens import Page
 from streams import PATIENT, SPEECH, Bot, explains, no_streams, place_call
@@ -29,6 +29,12 @@ def notes_in(samples, rate=8000):
 @cache
 def chord(law, payload):
     return notes_in([LEVELS[law].get(byte, 0) for byte in payload])
+
+
+async def spools_are_empty(site):
+    """A node that is down keeps its copies until it returns."""
+    names = [node.name for node in site.living()]
+    await until("the files are deleted", lambda: not any(spooled(node=name) for name in names))
 
 
 def heard(call, start=0):
@@ -223,7 +229,7 @@ async def failover(site):
     for user in app.events:
         kinds = ("joined", "started", "left")
         assert [len(events(app, user, f"conference_{one}")) for one in kinds] == [1, 1, 1]
-    await until("the files are deleted", lambda: not [*Path("mount").glob("conference-*")])
+    await spools_are_empty(site)
 
 
 async def options(site):
@@ -347,7 +353,7 @@ async def recording_actions(site):
     await speak()
     await asyncio.gather(*(call.end() for call in calls))
     await until("the second recording", lambda: len(app.recordings) == 2)
-    await until("the files are deleted", lambda: not [*Path("mount").glob("conference-*")])
+    await spools_are_empty(site)
 
 
 async def web_page(site):
@@ -533,7 +539,8 @@ async def cut_off_host(site: Site) -> None:
     await app.has(f"u{CALLER}", "12")
     await asyncio.gather(agent.end(), caller.end())
     await until("the recording", lambda: app.recordings)
-    await until("the files are deleted", lambda: not [*Path("mount").glob("conference-*")])
+    unblock(lone)
+    await spools_are_empty(site)
 
 
 async def partition(site):

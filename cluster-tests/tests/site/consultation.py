@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 from call_queue import seconds
-from hosts import HERE, VIRTUAL, until
+from hosts import HERE, VIRTUAL, spooled, until
 from studio import Puppet, Studio
 
 HOLD, CALLER, AGENT, EXPERT, SPEECH = 300, 400, 600, 800, 900
@@ -37,7 +37,7 @@ async def consultation(site):
     await studio.phone((HERE, 5080), hz=EXPERT, events=97)
 
     def record(leg):
-        return {"record": {"name": leg, "scope": "leg", "channels": 2}, "leg": leg}
+        return {"record": {"name": leg, "channels": 2}, "leg": leg}
 
     def dial(name, port, partner):
         return {"dial": {"to": f"sip:{name}@{HERE}:{port}", "as": name, "join": partner}}
@@ -72,7 +72,7 @@ async def consultation(site):
     ):
         assert seconds(wavs[name], 0, own) > 0.5 and seconds(wavs[name], 1, heard) > 0.15
         assert seconds(wavs[name], 0, other) + seconds(wavs[name], 1, other) < 0.1
-    await until("no pcap is left", lambda: not list(Path().glob("spool-*/pcaps/*")))
+    await until("the spools are empty", lambda: not spooled())
     await studio.empty()
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from agent import Agent
 from carrier import EchoCall, TimedCall
 from hosts import FAR, HERE, run, spawn, until
-from machine import DEPLOY, HAS_USERS, TOP, Machine, shell
+from machine import DEPLOY, TOP, Machine, shell
 from office import Extension, Office, issue_certificate
 
 LOCAL = '[[sip.listener]]\nlisten = "udp://203.0.113.11:5060"\n'
@@ -54,8 +54,6 @@ async def ca_certificates(_):
 
 async def start_engine(machine):
     """Runs rtpengine with the command line of docs/media.md."""
-    # These are the owner and mode in Debian's package.
-    await machine.run("install -d -o rtpengine -g rtpengine -m 770 /var/spool/rtpengine")
     line = re.search(r"(?ms)^rtpengine .*?(?=```)", (TOP / "docs/media.md").read_text())[0]
     line = line.replace("\\", "").replace("10.0.0.5", machine.address)
     as_user = ["setpriv", "--reuid=rtpengine", "--regid=rtpengine", "--keep-groups"]
@@ -66,7 +64,7 @@ async def start_engine(machine):
 
 
 async def recordings(site):
-    """A node under the unit deletes the recording of an rtpengine that runs as another user."""
+    """A node under the unit spools a recording in its state directory, and deletes it."""
     machine, uploads = await Machine(1).boot(site), []
 
     async def application(reader, writer):
@@ -92,22 +90,18 @@ async def recordings(site):
         recordings = "http://{HERE}:9000/recordings"
         [[media]]\nng = "{machine.address}:2223"\nng_tcp = "{machine.address}:2224"
         dead_ms = 30000""")
-    preflight = "setpriv --reuid=callring --regid=callring --keep-groups"
-    preflight += " callring preflight --config /etc/callring/callring.toml"
-    if HAS_USERS:
-        assert "will not be deleted" in " ".join((await machine.run(preflight)).split())
-        # Its test recording stays for the same reason.
-        await machine.run("rm /var/spool/rtpengine/pcaps/preflight-*.pcap")
     await machine.apply_tmpfiles()
-    assert "pcaps is writable" in await machine.run(preflight)
+    preflight = "env CALLRING_STATE=/var/lib/callring setpriv --reuid=callring --regid=callring"
+    preflight += " --keep-groups callring preflight --config /etc/callring/callring.toml"
+    assert "/var/lib/callring/recordings is writable" in await machine.run(preflight)
     await machine.run("systemctl start callring")
     caller = await Agent("alice", doors=lambda: [machine.address]).listen(FAR)
     caller.new_call = EchoCall
     call = await caller.call("sip:menu@example.com")
     await until("the recording is delivered", lambda: uploads)
     await call.does("BYE")
-    pcaps = machine.files / "spool/rtpengine/pcaps"
-    await until("the recording is deleted", lambda: not os.listdir(pcaps))
+    spool = machine.files / "lib/callring/recordings"
+    await until("the recording is deleted", lambda: not os.listdir(spool))
 
 
 async def rolling_restart(site):

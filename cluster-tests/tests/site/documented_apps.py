@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from urllib.parse import unquote_plus
 
-from hosts import HERE, VIRTUAL, run, spawn, until, written
+from hosts import HERE, VIRTUAL, run, spawn, spooled_bytes, until, written
 from studio import TOP, Studio, share, sound
 
 # The speech server returns a tone (Hz, seconds) for the text with each of these words. A long one
@@ -165,27 +165,20 @@ async def voicemail(site, is_thorough):
     await caller.gets(400)
 
     async def is_recorded():
-        """Waits until the caller's engine has written another second of audio."""
-        engine = next(one for one in studio.engines if one.host == caller.engine()[0])
-
-        def size():
-            return sum(file.stat().st_size for file in engine.dir.glob("pcaps/*"))
-
-        await until("the recording starts", size)
-        goal = size() + 50 * 2 * 220
-        await until("the recording grows", lambda: size() > goal)
+        """Waits until another two seconds of audio are spooled."""
+        goal = await until("the recording starts", spooled_bytes) + 100 * 321
+        await until("the recording grows", lambda: spooled_bytes() > goal)
 
     await deployment.survives(is_recorded, caller)
-    assert not caller.count("BYE") and not list(Path().glob("messages/*/complete"))
+    assert not caller.count("BYE") and not list(Path().glob("messages/*"))
     caller.hz = 0
     await deployment.finish(caller)
-    [complete] = Path().glob("messages/*/complete")
-    parts = sorted(complete.parent.glob("*.wav"))
-    assert len(parts) == 2 + is_thorough, parts
-    for part in parts:
-        with wave.open(str(part)) as audio:
-            samples = memoryview(audio.readframes(10**7)).cast("h")
-        assert share(samples, CALLER) * len(samples) / 160 > 5, f"{part} lacks the caller's voice"
+    [message] = Path().glob("messages/*.wav")
+    with wave.open(str(message)) as audio:
+        samples = memoryview(audio.readframes(10**7)).cast("h")
+    # Each check has waited for two seconds of audio.
+    checks = 2 + 3 * is_thorough
+    assert share(samples, CALLER) * len(samples) / 8000 > checks, "it lacks the caller's voice"
 
 
 async def warm_transfer(site, is_thorough):

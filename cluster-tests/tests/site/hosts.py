@@ -9,6 +9,7 @@ import re
 import signal
 import subprocess
 import time
+from contextlib import suppress
 from pathlib import Path
 
 HERE, VIRTUAL, PASSWORD = "10.9.0.100", "10.9.0.50", "wonder"
@@ -33,6 +34,20 @@ def spawn(log, *words, **environment):
 
 def written(log):
     return Path(f"{log}.log").read_text(errors="replace")
+
+
+def spooled(pattern="*", node="*"):
+    """Returns the files in the spools of recordings, which nodes keep in their TMPDIR."""
+    return list(Path().glob(f"callring-recordings-*-{node}/{pattern}"))
+
+
+def spooled_bytes():
+    """Returns the length of the longest copy of a recording, which has 321 bytes for each 20 ms."""
+    sizes = []
+    for file in spooled():
+        with suppress(FileNotFoundError):
+            sizes.append(321 * int(file.suffix[1:]) + file.stat().st_size)
+    return max(sizes, default=0)
 
 
 def secret(file, text):
@@ -81,7 +96,7 @@ class Node:
 
     def start(self):
         words = [*getattr(self.site, "under", ()), self.site.binary, "node", "--config", f"{self.name}.toml", *self.flags]
-        self.process, self.lives = spawn(self.name, *self.on_host, *words), True
+        self.process, self.lives = spawn(self.name, *self.on_host, *words, TMPDIR=os.getcwd()), True
 
     async def command(self, *words):
         """What a command of callring's says there; nothing if it fails."""

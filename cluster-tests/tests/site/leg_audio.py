@@ -4,6 +4,7 @@ import asyncio
 import json
 from base64 import b64decode, b64encode
 from functools import partial
+from pathlib import Path
 
 from conferences import (
     AGENT,
@@ -24,7 +25,7 @@ from conferences import (
     recorded_notes,
     rooms,
 )
-from hosts import HERE, until
+from hosts import HERE, run, spooled, until
 from streams import PATIENT, SPEECH, Bot, no_streams, place_call
 from studio import LEVELS, ROW, Puppet, Softphone, Studio, hum, share
 
@@ -210,7 +211,7 @@ async def listeners(site):
     desk = await studio.phone((HERE, 5070), hz=AGENT, events=97)
     caller = await centre.call(
         CALLER,
-        {"record": {}},
+        {"record": {"scope": "call"}},
         {"stream": {"url": inbound.url, "name": "a", "listen": "inbound"}},
         {"stream": {"url": both.url, "name": "b", "listen": "both"}},
     )
@@ -248,8 +249,8 @@ async def listeners(site):
     await caller.end()
     assert [len(listener.messages("start")) for listener in (bot, inbound, both)] == [1, 1, 1]
     # The room's bot is recorded once, at its own level.
-    for _, samples in await centre.uploads(2):
-        assert max(samples) < 15_000, max(samples)
+    ((_, samples),) = await centre.uploads(1)
+    assert max(samples) < 15_000, max(samples)
     await no_streams(site)
     await studio.empty()
 
@@ -451,11 +452,12 @@ async def voicemail(site):
 
 
 async def upgrade(site):
-    """A recorded room and a bot's call continue while each node of the last release is replaced."""
+    """A recorded room and a bot's call continue while each node of the last release is replaced.
+    Their recordings stay in the engine's directory, and the next one is spooled."""
     site.binary, current = site.released(), site.binary
     centre = await Centre().open(site, "echo")
     calls = [await centre.call(CALLER, room(record=True)), await centre.call(AGENT, room())]
-    talker = await centre.call(NOTICE, {"stream": {"url": centre.bot.url}})
+    talker = await centre.call(NOTICE, {"record": {}}, {"stream": {"url": centre.bot.url}})
 
     site.binary = current
     for node, hz in zip(site.nodes, (COACH, EXPERT, SPEECH), strict=True):
@@ -473,7 +475,17 @@ async def upgrade(site):
     await centre.do(f"u{AGENT}", room(record=False))
     ((_, samples),) = await centre.uploads(1)
     assert all(seconds_of(samples, hz) > 0.1 for hz in (COACH, EXPERT, SPEECH))
+
+    await until("the room's copies are deleted", lambda: not spooled())
+    assert list(Path().glob("spool-*/pcaps/*"))
+    await centre.do(f"u{NOTICE}", {"stop": {"what": "record"}})
+    _, (_, samples) = await centre.uploads(2)
+    assert seconds_of(samples, NOTICE) > 1
+    await centre.do(f"u{NOTICE}", {"record": {}})
+    await until("members record", spooled)
     await asyncio.gather(*(call.end() for call in (*calls, talker)))
+    await centre.uploads(3)
+    await until("no file is left", lambda: not spooled() and not run("find spool-* -type f"))
     await no_streams(site)
 
 

@@ -60,6 +60,7 @@ import planned_stops
 import prompts
 import readiness
 import recipes
+import recordings
 import recovery
 import redials
 import reloads
@@ -101,6 +102,7 @@ SCENES.update(planned_stops.SCENES)
 SCENES.update(speech.SCENES)
 SCENES.update({**diagnoses.SCENES, **shell_calls.SCENES})
 SCENES.update(monitoring.SCENES)
+SCENES.update(recordings.SCENES)
 SCENES.update(dev_phone.SCENES)
 SCENES.update(screens.SCENES)
 SCENES.update(torture.SCENES)

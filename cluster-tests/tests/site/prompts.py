@@ -10,7 +10,7 @@ import wave
 from itertools import groupby, pairwise
 from pathlib import Path
 
-from hosts import HERE, VIRTUAL, run, spawn, until, written
+from hosts import HERE, VIRTUAL, run, spawn, spooled, spooled_bytes, until, written
 from studio import LEVELS, TOP, Puppet, Softphone, Studio, share
 
 MP3 = TOP / "src/media/src/prompt/testdata/600-hz-44100-stereo.mp3"
@@ -158,12 +158,12 @@ async def errors(site):
 
     commands = ({"play": "text.wav"}, {"record": {"silence_s": 1}})
     call = await call_with(studio, app, "bad", *commands, hz=500)
-    await until("the engine records", lambda: run("find spool-* -name '*.pcap' -size +40k"))
+    await until("two seconds are recorded", lambda: spooled_bytes() > 100 * 321)
     call.hz = 0
     await until("the recording ends", lambda: app.events["bad"][-1]["event"] == "recorded")
     assert app.events["bad"][-1]["why"] == "silence", app.events["bad"]
-    await until("the pcap is replaced", lambda: not run("find spool-* -name '*.pcap'"))
-    (saved,) = Path().glob("spool-*/pcaps/*.wav")
+    await until("the copies are replaced", lambda: not spooled("call-*"))
+    (saved,) = spooled()
     with wave.open(str(saved)) as file:
         assert share(memoryview(file.readframes(8000)).cast("h"), 500) > 0.3
     key = app.events["bad"][0]["call"]
@@ -183,15 +183,17 @@ async def errors(site):
 
 
 async def mistakes(studio, app, node):
-    """`why` names a replaced prompt, and a recording directory that is not the engine's."""
-    run("rm mount; mkdir -p mount/pcaps")
-    await node.command("media", "drain", f"{studio.engines[0].host}:2223")
+    """`why` names a replaced prompt, and a spool that cannot be written."""
+    run(
+        "rm -r callring-recordings-*; touch "
+        + " ".join(f"callring-recordings-0-n{n}" for n in "123")
+    )
     await call_with(studio, app, "lost", {"play": "a.wav"}, {"dtmf": "1"}, {"record": {}})
     await until("the recording fails", lambda: app.events["lost"][-1].get("why") == "failed")
     text = " ".join((await node.command("why", app.events["lost"][0]["call"])).split())
-    for part in ("a prompt is replaced", "cannot record: cannot read"):
+    for part in ("a prompt is replaced", "cannot record: cannot write to"):
         assert part in text, (part, text)
-    assert node.metric('service_errors_total{service="recording"}') == 2
+    assert node.metric('service_errors_total{service="recording"}') >= 2
 
 
 class Loudspeaker(Softphone):

@@ -8,7 +8,7 @@ import time
 import wave
 from functools import partial
 
-from hosts import HERE, VIRTUAL, run, spawn, until, written
+from hosts import HERE, VIRTUAL, run, spawn, spooled, until, written
 from studio import TOP, Browser, Puppet, Softphone, Studio, share
 
 LONG = dict(a=(400, 200), b=(800, 200), hold=(300, 1), sorry=(900, 1))
@@ -113,7 +113,7 @@ async def moves(site):
     """A recorded call whose engine drains, drops it, and dies; what nobody knows is swept."""
     app = Puppet()
     studio = await Studio(site).open(app.table, LONG, sweep_s=1, named=True)
-    caller, callee = await joined(studio, app, "tape", {}, dict(law=8), [{"record": {"name": "talk"}}])
+    caller, callee = await joined(studio, app, "tape", {}, dict(law=8), [{"record": {"name": "talk", "scope": "call"}}])
     first, origin = studio.busy(), lambda: re.search(r"o=(\S+ \S+) (\d+)", caller.told).groups()
     second, before = next(one for one in studio.engines if one is not first), origin()
     lost, foreign = "site-" + "7" * 32, "other-" + "7" * 32
@@ -144,11 +144,11 @@ async def moves(site):
     first.kill()
     await moved(4, second)
     await caller.end()
-    await until("a part from each engine", lambda: len(app.recordings) == 5)
-    for name, file in app.recordings.values():
-        data = memoryview(wave.open(io.BytesIO(file)).readframes(10**7)).cast("h")
-        assert name == "talk" and min(share(data, hz) * len(data) / 160 for hz in (500, 600)) > 3
-    await until("no file is left", lambda: not run("find spool-* -type f"))
+    ((name, file),) = (await until("the recording", lambda: app.recordings)).values()
+    data = memoryview(wave.open(io.BytesIO(file)).readframes(10**7)).cast("h")
+    assert name == "talk" and min(share(data, hz) * len(data) / 160 for hz in (500, 600)) > 5 * 3
+    await until("no file is left", lambda: not spooled())
+    assert len(app.recordings) == 1
     await studio.empty()
 
 

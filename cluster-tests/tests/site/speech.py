@@ -12,7 +12,7 @@ import development
 from captures import capturing, ended, fetched
 from conferences import event, events
 from documented_apps import Deployment
-from hosts import HERE, run, secret, spawn, until, written
+from hosts import HERE, run, secret, spawn, spooled, until, written
 from leg_audio import Centre, phone_gets, room
 from prompts import samples_of
 from speakers import (
@@ -175,7 +175,7 @@ async def menu(site):
         assert len(recogniser.requests()) == 1, (victim, recogniser.requests())
 
     await phone.speak(MESSAGE)
-    await until("it records", lambda: list(spare.dir.rglob("*.pcap")))
+    await until("it records", spooled)
     await phone.speak(CALL_BACK)
     phone.order("hangup")
     await until("the message is printed", lambda: "message:" in written("application"))
@@ -346,13 +346,8 @@ async def failures(site):
     await ivr.close(call, other)
 
 
-async def leave_message(studio, call):
-    def recorded_bytes():
-        files = [file for engine in studio.engines for file in engine.dir.rglob("*.pcap")]
-        return sum(file.stat().st_size for file in files)
-
-    before = recorded_bytes()
-    await until("it records", lambda: recorded_bytes() > before + 1000)
+async def leave_message(call):
+    await until("it records", lambda: spooled("call-*"))
     await call.speak(CALL_BACK)
     await call.pause(0.3)
     await call.end()
@@ -377,16 +372,17 @@ async def transcription(site):
     await ivr.understands(call, SALES)
     await ivr.do(call.user, record)
     recogniser.behave([503, {}])
-    assert (await recogniser.receives(leave_message(ivr.studio, call)))["language"] == "en"
+    assert (await recogniser.receives(leave_message(call)))["language"] == "en"
     recogniser.behave(None)
     await is_transcribed(call.user)
     await fetched(capture)
     private = "department", "tomorrow", KEY
     assert "INVITE" in await ended(capture, *private)
 
+    await until("the first recording is deleted", lambda: not spooled())
     recogniser.behave("hang")
     call = await ivr.call("killed", record)
-    await recogniser.receives(leave_message(ivr.studio, call))
+    await recogniser.receives(leave_message(call))
     await until("the call has a replica", partial(site.holder.command, "safe-to-stop"))
     before = len(recogniser.requests())
     ivr.studio.kill(site.holder)
@@ -395,7 +391,7 @@ async def transcription(site):
     await is_transcribed(call.user)
 
     assert len(app.recordings) == 2
-    await until("no file is left", lambda: not any(map(Path.is_file, Path().glob("spool-*/**/*"))))
+    await until("no file is left", lambda: not spooled())
     logs = "".join(written(node.name) for node in site.nodes)
     assert "TRACE" in logs and not [word for word in private if word in logs]
 
@@ -456,7 +452,7 @@ async def dev_command(site, url, *options, patience=60):
     await until("the speech is printed", lambda: "→ speech" in written("dev"), patience)
     assert re.search("(?i)→ speech .*message", written("dev")), written("dev")
 
-    await until("it records", lambda: list(Path("tmp").rglob("*.pcap")))
+    await until("it records", lambda: list(Path("tmp").rglob("call-*")))
     await call.speak(CALL_BACK)
     await call.pause(0.3)
     await call.end()
@@ -543,7 +539,7 @@ async def twiml(site):
     await call.press(2)
     sid = (await app.gets("/retried", Digits="2"))["CallSid"]
 
-    await leave_message(app.studio, call)
+    await leave_message(call)
     form = await app.gets("/text", CallSid=sid, TranscriptionStatus="completed")
     assert form["TranscriptionText"] == text_of(CALL_BACK), form
     await app.gets("/taken", RecordingSid=form["RecordingSid"], RecordingUrl=form["RecordingUrl"])
@@ -558,7 +554,7 @@ async def twiml_without_recogniser(site):
     call = await Speaker.dial("+4930123")
     await call.gets(MENU)
     await call.press(1)
-    await leave_message(app.studio, call)
+    await leave_message(call)
     form = await app.gets("/text", TranscriptionStatus="failed")
     found = await app.rest(app.client.transcriptions(form["TranscriptionSid"]).fetch)
     assert found.status == "failed" and not found.transcription_text

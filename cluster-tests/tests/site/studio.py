@@ -18,7 +18,7 @@ from itertools import groupby
 from pathlib import Path
 
 from agent import Agent, Call, beside
-from hosts import HERE, PASSWORD, VIRTUAL, secret, spawn, until, written
+from hosts import HERE, LAST_RELEASE, PASSWORD, VIRTUAL, secret, spawn, until, written
 from phones import TESTS, Baresip, Chromium
 
 TOP = TESTS.parent.parent
@@ -69,19 +69,20 @@ def note_of(law, payload):
 
 
 class Engine:
-    """Started by the command line that docs/media.md prints."""
+    """Started by the command line that docs/media.md prints. The last release also needs `pcaps`."""
 
-    def __init__(self, site, host):
+    def __init__(self, site, host, pcaps=False):
         self.host, self.dir = host, Path(f"spool-{host}").absolute()
         self.name = host
+        self.options = [f"--recording-dir={self.dir}", "--recording-method=pcap"] * pcaps
         site.has(host)
         self.dir.mkdir()
         self.start()
 
     def start(self, *more):
         line = re.search(r"(?ms)^rtpengine .*?(?=```)", (TOP / "docs/media.md").read_text())[0].replace("\\", "")
-        line = line.replace("10.0.0.5", self.host).replace("/var/spool/rtpengine", str(self.dir))
-        self.process = spawn(self.host, *line.split(), *more)
+        line = line.replace("10.0.0.5", self.host)
+        self.process = spawn(self.host, *line.split(), *self.options, *more)
 
     def publish(self, name):
         """Gives its current address this name in the site's DNS."""
@@ -116,7 +117,8 @@ class Studio:
         for name, (hz, seconds) in sounds.items():
             sound(f"sounds/{name}.wav", hz, seconds)
         secret("secret", PASSWORD)
-        self.engines = [Engine(site, f"10.9.0.{number}") for number in (201, 202)]
+        is_upgrade = LAST_RELEASE in site.binary
+        self.engines = [Engine(site, f"10.9.0.{number}", is_upgrade) for number in (201, 202)]
         site.app, site.routes = f'kind = "menu", menu = {{ sounds = "sounds", secret_file = "secret", {app} }}', False
         site.tables += f'[[peer]]\nname = "phones"\nsources = ["{HERE}/32", "10.0.0.0/24"]\n'
         if named:
@@ -127,8 +129,9 @@ class Studio:
         for one in self.engines:
             site.tables += f'[[media]]\nng = "{one.name}:2223"\nng_tcp = "{one.name}:2224"\n'
             site.tables += f"dead_ms = {dead_ms}\nsweep_s = {sweep_s}\n"
-        os.symlink(one.dir, "mount")
-        site.tables += 'recording_dir = "mount"\n'
+        if is_upgrade:
+            os.symlink(one.dir, "mount")
+            site.tables += 'recording_dir = "mount"\n'
         await site.cluster(["alice", "bob"])
         await self.whole()
         return self

@@ -50,6 +50,7 @@ mod setup;
 pub(crate) mod shared;
 pub(crate) mod signal_ids;
 pub(crate) mod speech_input;
+pub(crate) mod spooled_recordings;
 pub(crate) mod state;
 mod stream_end;
 mod stream_end_cause;

@@ -1,7 +1,7 @@
 //! Converts between a call's RTP and the messages of Twilio's Media Streams protocol, which a bot
 //! sends and receives over a WebSocket. It does no IO and has no clock: see [`Session`].
-//! [`Mixer`] mixes the RTP of a conference room in the same way, and [`Endpointer`] finds the
-//! utterances of a caller.
+//! [`Mixer`] mixes the RTP of a conference room in the same way, [`RecordingBuffer`] that of a
+//! recording, and [`Endpointer`] finds the utterances of a caller.
 //!
 //! The crate uses these terms:
 //! - A *frame* is 20 ms of audio at 8 kHz.
@@ -26,6 +26,7 @@ mod parser;
 mod playout;
 mod prompts;
 mod receiver;
+mod recording;
 mod ringback;
 mod rtp;
 mod session;
@@ -37,6 +38,7 @@ pub use audience::Audience;
 pub use encoder::Start;
 pub use endpointer::{Endpointer, Turn};
 pub use mixer::Mixer;
+pub use recording::{Anchor, RecordingBuffer, SourceKind, StoredFrame};
 pub use rtp::{Datagram, Packet as RtpPacket};
 pub use session::{Route, Session};
 pub use upsampler::Upsampler;

@@ -23,8 +23,6 @@ use crate::webhook::{API_VERSION, Effect, Params, Request, date, params};
 const FINISH_KEYS: &str = "1234567890*#";
 /// The longest silence that the `record` command can wait for, in seconds.
 const SILENCE_MAX_S: u64 = 60;
-/// The longest recording, in seconds.
-const LENGTH_MAX_S: u64 = 14_400;
 /// The `RecordingSource` of a call that was created with `Record=true`.
 pub(crate) const OUTBOUND_API: &str = "OutboundAPI";
 /// The `RecordingSource` of a recording that the REST API has started during a call.
@@ -306,8 +304,7 @@ impl Interpreter<'_> {
         }
 
         let sid = self.new_recording_sid(leg_name, source);
-        let recording =
-            self.record_leg(leg_name, &sid, verb, source, json!({"max_s": LENGTH_MAX_S}));
+        let recording = self.record_leg(leg_name, &sid, verb, source, json!({}));
         recording.map(Some)
     }
 
@@ -344,7 +341,7 @@ impl Interpreter<'_> {
     /// Starts the recording that a REST form requests. A failure becomes a warning.
     fn start_rest_recording(&mut self, leg: &str, sid: &str, form: &Form) {
         let started = match recording_options(form) {
-            Ok(verb) => self.record_leg(leg, sid, &verb, REST_API, json!({"max_s": LENGTH_MAX_S})),
+            Ok(verb) => self.record_leg(leg, sid, &verb, REST_API, json!({})),
             Err((_, reason)) => Err(reason),
         };
 

@@ -80,19 +80,11 @@ fn only_routes_with_direct_media_are_never_relayed() {
 }
 
 #[test]
-fn recorded_room_without_recording_dir_is_a_warning() {
-    let warnings = |options: &str, media_keys: &str| {
-        let app = format!("[app.a]\nconference = {options}\nrecordings = 'https://a/'");
-        let config = load(&format!("{app}\n{MEDIA}{media_keys}")).unwrap();
-        config.warnings.join("\n")
-    };
-
-    let expected = "c.toml:2: app.a.conference: no room will be recorded; set `recording_dir`";
-    let found = warnings("{ record = true }", "");
-    assert!(found.contains(expected), "{found}");
-
-    for (options, media_keys) in [("{ record = true }", "recording_dir = '/r'"), ("{}", "")] {
-        let found = warnings(options, media_keys);
-        assert!(!found.contains("recording_dir"), "{found}");
-    }
+fn recorded_room_needs_no_recording_dir() {
+    let app = "[app.a]\nconference = { record = true }\nrecordings = 'https://a/'";
+    let warnings = load(&format!("{app}\n{MEDIA}"))
+        .unwrap()
+        .warnings
+        .join("\n");
+    assert!(!warnings.contains("recording_dir"), "{warnings}");
 }

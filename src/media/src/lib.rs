@@ -5,6 +5,7 @@
 //! - `line` manages the audio connection to each UA of a call that plays or collects audio.
 //! - `prompt` loads prompts and plays them.
 //! - In `stream` and `conference`, a node itself exchanges RTP with an engine.
+//! - `spool` stores recordings. `engine_files` does so while a member runs release 0.1.
 //!
 //! This crate is an internal part of `callring`. Its items may change in any release, unless
 //! `callring` re-exports them.
@@ -17,8 +18,10 @@
 pub mod admin;
 pub mod conference;
 pub mod engine;
+mod engine_files;
 mod line;
 pub mod preflight;
 pub mod prompt;
+mod spool;
 pub mod stream;
 pub mod task;

@@ -1,15 +1,14 @@
-//! Checks that the media engines respond, that they can serve a call, and that their recordings are
-//! accessible.
+//! Checks that the media engines respond, and that they can serve a call.
 //!
 //! Each engine gets a test call without SIP, made with the code that real calls use. It bridges two
-//! lines, records them if an application needs recordings, and sends a digit over RTP to see
-//! whether the engine reports it.
+//! lines, taps one if an application needs recordings, and sends a digit over RTP to see whether
+//! the engine reports it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use callring_apps::media_commands::{LineId, MediaProfile};
+use callring_apps::media_commands::{LineId, MediaProfile, RecordingActivity, SpooledRecording};
 use callring_runtime::util::Finding;
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -24,9 +23,9 @@ use crate::engine::{
 };
 use crate::line::line_table::LineTable;
 use crate::line::lines::{Lines, ua_tag};
+use crate::line::recorder_taps::TapPlan;
 use crate::prompt::AudioFile;
 use crate::prompt::player::Player;
-use crate::task::recording::{self, RecordingFile};
 
 const SUBJECT: &str = "media";
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -158,19 +157,21 @@ async fn set_up(engine: &Arc<Engine>, lines: &mut Lines<'_>) -> Result<(), Media
     lines.hide_digits(CALLER, true).await
 }
 
-/// Makes an empty recording, and deletes it.
+/// Has the engine copy the caller's audio, as it does for a member that records.
 async fn check_recording(lines: &mut Lines<'_>) -> Result<(), Problem> {
-    let started = RecordingFile::start(lines).await;
-    let file = started.map_err(|error| warning(&format!("calls cannot be recorded: {error}")))?;
-
-    lines.session.request("stop recording", json!({})).await?;
-    let pcap = file.path(lines.session.engine).unwrap_or_default();
-    recording::remove(&pcap).map_err(|error| {
-        let pcap = pcap.display();
-        warning(&format!(
-            "cannot delete {pcap}, so delivered recordings stay: {error}"
-        ))
-    })
+    let recording = SpooledRecording {
+        number: 0,
+        line: Some(CALLER),
+        has_prompts: false,
+        activity: RecordingActivity::Running,
+        length_ms: 0,
+    };
+    let plan = TapPlan {
+        recordings: vec![recording],
+        targets: vec![DISCARD_ADDR],
+    };
+    let tapped = lines.set_tap_plan(plan).await;
+    tapped.map_err(|error| warning(&format!("calls cannot be recorded: {error}")))
 }
 
 /// Sends a digit as the caller, and waits for the engine's report.

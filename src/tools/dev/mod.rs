@@ -250,18 +250,12 @@ fn serve(
         journal.warn(services::ESPEAK_MISSING);
     }
 
-    let spool = dir.join("spool");
-    let options = [
-        &format!("--recording-dir={}", spool.display()),
-        "--recording-method=pcap",
-    ];
-    let engine = Engine::start_on(processes, dir, Some(addresses.sip.ip()), &options)?;
+    let engine = Engine::start_on(processes, dir, Some(addresses.sip.ip()), &[])?;
     let tables = format!(
         "[app.dev]\n{settings}\n[app]\nkind = \"dev\"\nopen = true\n\
-         [registrar]\ndomains = [\"{DOMAIN}\"]\nurl = \"http://{}/users\"\n{}recording_dir = {}\n",
+         [registrar]\ndomains = [\"{DOMAIN}\"]\nurl = \"http://{}/users\"\n{}",
         addresses.page,
         engine.table(),
-        json!(spool.to_string_lossy())
     );
 
     // An invalid `--set` is reported here, before a node fails to start with it.

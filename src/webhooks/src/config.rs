@@ -249,12 +249,6 @@ impl RawRemote {
         key.default()
     }
 
-    /// Returns `conference`, if that has `record = true`.
-    pub fn recorded_room(&self) -> Option<&Sourced<Value>> {
-        let room = conference::CONFERENCE.given(self);
-        room.filter(|room| room.value["record"] == true)
-    }
-
     fn is_twiml(&self) -> bool {
         TWIML_URL.given(self).is_some()
     }

@@ -29,6 +29,7 @@ pub mod http_client_config;
 pub mod member_paths;
 pub mod metrics;
 mod pool;
+mod recording_post;
 mod signing;
 pub mod speech;
 mod stats;

@@ -125,20 +125,70 @@ impl Secrets {
     /// Returns the signature headers of a request at this Unix time; none if there is no secret.
     /// `id` is the request's idempotency key, which has no dot. Without one, the ID is random.
     pub(crate) fn sign(&self, id: Option<&str>, time: u64, body: &[u8]) -> Vec<(String, String)> {
-        if self.0.is_empty() {
+        let Some(mut signer) = self.signer(id, time) else {
             return Vec::new();
+        };
+        signer.update(body);
+        signer.finish()
+    }
+
+    /// Like [`Self::sign`] for a body that arrives in chunks. Returns `None` if there is no secret.
+    pub(crate) fn signer(&self, id: Option<&str>, time: u64) -> Option<Signer> {
+        if self.0.is_empty() {
+            return None;
         }
 
         let random = || format!("{:016x}", getrandom::u64().unwrap_or(time));
         let id = id.map_or_else(|| random() + &random(), str::to_owned);
+        let start = |key: &Key, head: String| {
+            let mut context = Context::with_key(key);
+            context.update(head.as_bytes());
+            context
+        };
+        let contexts = self.0.iter().map(|secret| {
+            [
+                start(&secret.text, format!("{time}.")),
+                start(&secret.standard, format!("{id}.{time}.")),
+            ]
+        });
 
+        Some(Signer {
+            contexts: contexts.collect(),
+            id,
+            time,
+        })
+    }
+}
+
+/// The signatures of a request whose body is being read.
+pub(crate) struct Signer {
+    id: String,
+    time: u64,
+    /// For each secret, the MAC of `Callring-Signature` and that of `webhook-signature`.
+    contexts: Vec<[Context; 2]>,
+}
+
+impl Signer {
+    pub(crate) fn update(&mut self, chunk: &[u8]) {
+        for context in self.contexts.iter_mut().flatten() {
+            context.update(chunk);
+        }
+    }
+
+    /// Returns the signature headers.
+    pub(crate) fn finish(self) -> Vec<(String, String)> {
+        let Self { id, time, contexts } = self;
         let mut callring_parts = vec![format!("t={time}")];
         let mut standard = Vec::new();
-        for secret in self.0.iter() {
-            let tag = mac(&secret.text, &format!("{time}."), body);
-            callring_parts.push(format!("v1={}", HEXLOWER.encode(tag.as_ref())));
-            let tag = mac(&secret.standard, &format!("{id}.{time}."), body);
-            standard.push(format!("v1,{}", BASE64.encode(tag.as_ref())));
+        for [callring_mac, standard_mac] in contexts {
+            callring_parts.push(format!(
+                "v1={}",
+                HEXLOWER.encode(callring_mac.sign().as_ref())
+            ));
+            standard.push(format!(
+                "v1,{}",
+                BASE64.encode(standard_mac.sign().as_ref())
+            ));
         }
 
         vec![

@@ -50,8 +50,10 @@ impl Story {
             6 => return json!({"shared": {"name": "n", "value": 1, "if_version": null}}),
             7..10 => json!({"say": "Hello.", "voice": "v"}),
             10 => json!({"collect": {"max": 2, "first_s": 7.3}}),
-            11 => json!({"record": {"name": recording, "max_s": 23.1, "end": "#"}}),
-            12 => json!({"record": {"name": recording, "scope": "leg"}}),
+            11 => {
+                json!({"record": {"name": recording, "scope": "call", "max_s": 23.1, "end": "#"}})
+            }
+            12 => json!({"record": {"name": recording}}),
             13 => json!({"stream": {}}),
             14 => json!({"stop": {}}),
             15 => json!({"stop": {"what": "record", "name": recording}}),

@@ -47,25 +47,14 @@ fn full_engine_and_missing_dtmf_reports_are_warnings() {
 }
 
 #[test]
-fn recording_is_made_and_deleted() {
+fn engine_without_a_recording_directory_can_record() {
     let cluster = TestCluster::start([]);
-    let [spool, other] = ["spool", "other"].map(|name| cluster.dir().join(name));
-    for dir in [&spool, &other] {
-        std::fs::create_dir_all(dir.join("pcaps")).unwrap();
-    }
-    let option = format!("--recording-dir={}", spool.display());
-    let engine = cluster.start_engine_with(&[&option, "--recording-method=pcap"]);
-    let check = |table: String, expected: &str| {
-        let app = "[app]\nkind = 'm'\n[app.m]\nurl = 'http://127.0.0.1:9/'\n\
-                   recordings = 'http://127.0.0.1:9/'\n";
-        let (finding, _) = preflight(&cluster, &format!("{app}{table}"));
-        assert!(finding.contains(expected), "{finding}");
-    };
-    check(engine.table(), "served a test call");
-    assert_eq!(spool.join("pcaps").read_dir().unwrap().count(), 0);
-    let unmounted = format!("{}recording_dir = '{}'", engine.table(), other.display());
-    check(unmounted, "cannot be recorded");
-    check(cluster.start_engine().table(), "cannot be recorded");
+    let engine = cluster.start_engine();
+    let app = "[app]\nkind = 'm'\n[app.m]\nurl = 'http://127.0.0.1:9/'\n\
+               recordings = 'http://127.0.0.1:9/'\n";
+    let (finding, _) = preflight(&cluster, &format!("{app}{}", engine.table()));
+    assert!(finding.contains("served a test call"), "{finding}");
+    assert_eq!(engine.calls().unwrap(), 0);
 }
 
 #[test]

@@ -14,7 +14,7 @@ scenarios! {
         "deploy-dns-search" => short_target_names_resolve_through_the_search_list,
 
         mod rtpengine {
-            "deploy-recordings" => node_deletes_recordings_of_another_users_rtpengine,
+            "deploy-recordings" => node_under_the_unit_spools_recordings_in_its_state_directory,
         }
     }
 

@@ -8,6 +8,10 @@ scenarios! {
     "audio-dialling" => room_gets_early_media_sends_digits_and_cancels_ringing_legs,
     "audio-bot-pauses" => bot_has_no_delay_after_a_hold_and_repeats_unheard_audio,
     "audio-voicemail" => recorded_caller_keeps_getting_rtp,
+    "recording-bridge" => recorded_bridge_is_one_file_after_node_and_engine_failures,
+    "recording-bot-and-room" => recordings_of_a_bot_and_a_room_survive_an_unplugged_host,
+    "recording-privacy" => paused_and_secret_audio_is_never_spooled,
+    "recording-full-disk" => full_spool_fails_the_recording_and_not_the_call,
 
     mod baresip {
         "audio-handover" => bot_hands_a_transcribed_and_recorded_call_to_a_person,

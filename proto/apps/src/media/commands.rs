@@ -14,8 +14,9 @@ use serde::{Deserialize, Serialize};
 
 #[doc(hidden)]
 pub use self::options::{
-    Attachment, CONNECT_BOT, LOAD_PROMPT, LegAudio, PlayingPrompt, PromptLoad, RecordingSource,
-    Speech, StepOptions, StreamReport, StreamRole,
+    Attachment, CONNECT_BOT, LOAD_PROMPT, LegAudio, PlayingPrompt, PromptLoad, RECORDER_LINE,
+    RECORDING_MAX_MS, RecordingActivity, RecordingSource, Speech, SpooledRecording, StepOptions,
+    StreamReport, StreamRole,
 };
 pub use self::stream::{
     StreamPhase, StreamRequest, StreamSignal, StreamSpec, StreamStatus, Tracks,
@@ -103,9 +104,10 @@ pub enum MediaStep {
     Stop(LineId),
     /// Sets whether the line's DTMF digits are hidden from the line that it is bridged to.
     Hide(LineId, bool),
-    /// Starts recording the audio of the call's UAs, under a number that is unique within the call.
+    /// Updates the recordings that members spool. While a member runs release 0.1, it starts a file
+    /// on the engine instead, under a number that is unique within the call.
     Record(u32),
-    /// Stops the recording that [`MediaStep::Record`] has started under this number. Returns
+    /// Finishes the file that [`MediaStep::Record`] has started under this number. Returns
     /// [`StepResult::Recorded`].
     Recorded(u32),
     /// Removes an unbridged line.
@@ -182,7 +184,7 @@ pub struct RecordingDelivery {
     /// The location from [`StepResult::Recorded`]. If it is empty, the part has no audio and only
     /// marks the end of a recording that could not continue after an engine failure.
     pub place: String,
-    /// Whether this is the recording's last part. Each move to another engine starts a new part.
+    /// Whether this is the recording's last part. Only a recording in an engine's files has others.
     pub is_last: bool,
 }
 

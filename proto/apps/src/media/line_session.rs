@@ -158,6 +158,11 @@ impl EngineState {
         Some((MediaStep::Record(part), StepPurpose::Record))
     }
 
+    /// Notes that the engine has started no file, because members spool the recordings.
+    pub(crate) fn forget_file(&mut self) {
+        self.recording = None;
+    }
+
     /// Returns the step that adds the first of `joins` that the engine lacks.
     pub(crate) fn join(&mut self, joins: &Joins) -> NextStep {
         let &(lower, higher) = joins.difference(&self.joined).next()?;

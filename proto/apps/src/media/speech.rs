@@ -7,6 +7,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::commands::RecordingDelivery;
+
 /// The task that takes a [`TranscriptionJob`] and returns a [`TranscribedPart`], both in JSON.
 pub const TRANSCRIBE: &str = "media-transcribe";
 /// The size limit of the text of one utterance, or of one part of a recording.
@@ -81,10 +83,10 @@ pub struct TranscriptionJob {
     /// The application's name.
     pub app: String,
     /// The recording's name.
-    pub(crate) name: String,
+    pub name: String,
     /// The upload's number.
     pub number: u32,
-    /// The upload's location, beside which it has saved its audio. It is empty without audio.
+    /// The upload's location, which still has its audio. It is empty without audio.
     pub place: String,
     /// Whether the upload is the recording's last.
     pub(crate) is_last: bool,
@@ -92,6 +94,21 @@ pub struct TranscriptionJob {
     pub language: Option<String>,
     /// The first sample of the next part. With `None`, the task deletes the saved audio.
     pub offset: Option<u64>,
+}
+
+impl TranscriptionJob {
+    /// Returns the job that transcribes this upload from its start.
+    pub(crate) fn of_delivery(delivery: RecordingDelivery, language: Option<String>) -> Self {
+        Self {
+            app: delivery.app,
+            name: delivery.name,
+            number: delivery.number,
+            place: delivery.place,
+            is_last: delivery.is_last,
+            language,
+            offset: Some(0),
+        }
+    }
 }
 
 /// The result of a [`TranscriptionJob`].

@@ -169,7 +169,7 @@ impl Record {
     }
 
     pub(super) fn is_of_leg(&self) -> bool {
-        self.scope == Some(Scope::Leg)
+        self.scope != Some(Scope::Call)
     }
 
     fn check(&self) -> Result<(), String> {

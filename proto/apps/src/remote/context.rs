@@ -41,7 +41,9 @@ use super::task_payloads::{
 use super::uploads::Uploads;
 use super::{conference, prompt_loads, redial, replacement, streams, transcriptions};
 use crate::common::{Ms, clear_if_due, ms, unavailable};
-use crate::media::commands::{DELIVER_RECORDING, MediaEvent, StreamSignal};
+use crate::media::commands::{
+    DELIVER_RECORDING, MediaEvent, RECORDER_LINE, RecordingDelivery, StreamSignal,
+};
 use crate::media::conference::{LEAVE_ROOM, ParticipantSignal};
 use crate::media::profile::drops_encryption;
 use crate::routing::Router;
@@ -53,6 +55,8 @@ use crate::routing::dialog_lookup::LookupSignal;
 const DEADLINE_TIMER: TimerId = 1;
 /// Long enough to read and upload an hour of audio.
 const UPLOAD_TIMEOUT: Duration = Duration::from_mins(2);
+/// An upload also gets the time that it needs at this multiple of real time.
+const UPLOAD_SPEED_MIN: u64 = 20;
 const SIGNAL_TIMEOUT: Duration = Duration::from_secs(15);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The outcome of a call that ends because its application did not handle an event.
@@ -120,6 +124,7 @@ impl EventContext<'_> {
             outbox: &mut state.uploads,
             transcriptions: &mut state.transcriptions,
             open: &mut state.open_recordings,
+            spooled: &mut state.spooled_recordings,
         };
 
         (setup, uploads, &mut state.streams)
@@ -388,7 +393,11 @@ impl EventContext<'_> {
         } else if let Ok(event) = serde_json::from_slice::<MediaEvent>(body) {
             self.on_media_event(&event);
         } else if let Ok(signal) = serde_json::from_slice::<StreamSignal>(body) {
-            if !self.state.streams.on_signal(signal) {
+            let is_accepted = match signal.media_stream {
+                (RECORDER_LINE, _) => self.state.spooled_recordings.invalidate(),
+                _ => self.state.streams.on_signal(signal),
+            };
+            if !is_accepted {
                 self.call.reject_signal(SignalRejection::Forbidden);
             }
         } else if let Ok(signal) = serde_json::from_slice::<LookupSignal>(body) {
@@ -608,14 +617,17 @@ impl EventContext<'_> {
             self.call.run_task(SIGNAL_TASK, task);
         }
         if state.uploads.try_start() {
-            let task = Task::of_state(DELIVER_RECORDING).timeout(UPLOAD_TIMEOUT);
+            let delivery = RecordingDelivery::decode_with_source(&state.uploads.first());
+            let length_ms = delivery.map_or(0, |(_, source)| source.length_ms);
+            let timeout = UPLOAD_TIMEOUT + Duration::from_millis(length_ms / UPLOAD_SPEED_MIN);
+            let task = Task::of_state(DELIVER_RECORDING).timeout(timeout);
             self.call.run_task(RECORDING_TASK, task);
         }
         self.start_callbacks();
 
         // An outage can keep these tasks for as long as `legless_s`.
         let state = &self.state;
-        if state.lifecycle.is_over && (state.uploads.is_failing() || state.callbacks.is_failing()) {
+        if state.lifecycle.is_over && (state.uploads.len() > 0 || state.callbacks.is_failing()) {
             self.call.push_command(CoreCommand::ReleaseCdr);
         }
     }

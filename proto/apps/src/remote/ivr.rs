@@ -13,7 +13,7 @@ use super::inbox::{Inbox, InboxEntry};
 use super::party::{Counter, Parties, PartyId};
 use super::speech_input::{Progress, SpeechInput};
 use crate::common::{Ms, clear_if_due};
-use crate::media::commands::LegAudio;
+use crate::media::commands::{LegAudio, RECORDING_MAX_MS};
 use crate::media::ivr::{DigitCollector, Playback, Recording, SilenceLimit, TranscriptionOptions};
 
 const FIRST_DIGIT_TIMEOUT: Ms = 10_000;
@@ -21,7 +21,6 @@ const INTER_DIGIT_TIMEOUT: Ms = 5_000;
 /// How long digits stay hidden after a secret `collect`. A UA retransmits the end of a digit (RFC
 /// 4733 2.5.1.4), and another secret may follow at once.
 const HIDDEN_AFTER: Ms = 1_000;
-const RECORDING_MAX: Ms = 3_600_000;
 /// An endpoint discards its jitter buffer at a BYE, so a BYE waits this long after a prompt.
 const PLAYOUT_DELAY: Ms = 100;
 /// The size limit for the cause of a prompt's failure.
@@ -263,7 +262,9 @@ impl Ivr<'_> {
                 language: record.language.map(|tag| tag.0),
             }),
             end_digits: record.end.unwrap_or_default(),
-            max_length: record.max_s.map_or(RECORDING_MAX, |span| span.0),
+            max_length: record
+                .max_s
+                .map_or(RECORDING_MAX_MS, |span| span.0.min(RECORDING_MAX_MS)),
             silence: record.silence_s.map(|limit| SilenceLimit::new(limit.0)),
             ..Recording::default()
         };

@@ -13,13 +13,14 @@ use callring_app::{EndedBy, Reason, Reply, RequestId, TaskOutcome};
 use super::legs::Legs;
 use super::open_streams::OpenStreams;
 use super::party::{Party, PartyId};
+use super::spooled_recordings::SpooledRecordings;
 use super::streams::NO_ENGINE;
 use super::task_payloads::MEDIA_TASK;
 use super::uploads::Uploads;
 use super::{filler, peer_profile};
 use crate::common::{clear_if_due, is_ipv6_target, unavailable};
 use crate::media::commands::{
-    LineId, MediaProfile, MediaStep, PlayingPrompt, StepOptions, StepResult,
+    LineId, MediaProfile, MediaStep, PlayingPrompt, SpooledRecording, StepOptions, StepResult,
 };
 use crate::media::ivr::{DIGIT_PAUSE, DIGIT_TONE_MS, Playback, Recording, SilencePoll};
 use crate::media::line_session::{
@@ -95,21 +96,66 @@ impl MediaControl<'_> {
             return;
         };
 
+        let mut options = self.options_of(&step);
         if matches!(step, MediaStep::Record(_)) {
-            self.uploads
-                .on_file_starting(self.legs.recordings, self.legs.now);
+            options.recordings = self.on_record_step();
         }
 
         let app = self.legs.settings.name;
-        let options = self.options_of(&step);
         let task = self.engine.start(app, step, purpose, before, &options);
         self.legs.call.run_task(MEDIA_TASK, task);
+    }
+
+    /// Prepares a `Record` step, and returns the recordings that members are to spool.
+    ///
+    /// Only the step knows whether all members can do that. For the first one, the call therefore
+    /// also prepares a file on the engine, and [`Self::on_record_step_ended`] keeps one of the two.
+    fn on_record_step(&mut self) -> Option<Vec<SpooledRecording>> {
+        let now = self.legs.now;
+        let may_spool = !self.uploads.open.has_audio();
+        if !self.uploads.spooled.has_place() {
+            if may_spool {
+                self.uploads.spooled.update(self.legs.recordings, now);
+            }
+            self.uploads.on_file_starting(self.legs.recordings, now);
+        }
+        may_spool.then(|| self.uploads.spooled.wanted(now))
+    }
+
+    /// Applies the end of a `Record` step to the spooled recordings. `place` is set if members have
+    /// been asked to spool them, and `has_lines` is whether a party still needs an engine.
+    fn on_record_step_ended(
+        &mut self,
+        result: &StepResult,
+        place: Option<String>,
+        has_lines: bool,
+    ) {
+        let uploads = &mut self.uploads;
+        uploads.spooled.on_step_ended(result, place);
+        if !uploads.spooled.has_place() {
+            *uploads.spooled = SpooledRecordings::default();
+            return;
+        }
+
+        uploads.open.all.clear();
+        self.engine.actual.forget_file();
+        if *result == StepResult::Lost && has_lines {
+            uploads.spooled.invalidate();
+        }
+        uploads
+            .spooled
+            .queue_ended(&mut self.legs, uploads.outbox, uploads.transcriptions);
     }
 
     /// Returns the most urgent step towards what the parties need.
     fn next_step(&mut self, joins: &Joins) -> NextStep {
         if let Some(step) = self.next_recovery() {
             return Some(step);
+        }
+        // A pause is urgent, and a recording must start before the prompts that it includes.
+        let spooled = &mut *self.uploads.spooled;
+        if spooled.is_active() && spooled.update(self.legs.recordings, self.legs.now) {
+            return Some((MediaStep::Record(0), StepPurpose::Record));
         }
         let lines = &self.engine.actual.lines;
         if let Some(step) = self.streams.next_removal(&mut self.legs, lines) {
@@ -275,6 +321,7 @@ impl MediaControl<'_> {
         // After a takeover, `Attend` announces that this member owns the call, and up to which DTMF
         // digit the call has received them.
         if std::mem::take(&mut self.engine.needs_attend) {
+            self.uploads.spooled.invalidate();
             return step_without_result(MediaStep::Attend(self.legs.events.inbox.last_digit()));
         }
 
@@ -388,7 +435,11 @@ impl MediaControl<'_> {
     /// Returns the next step that adds something needed on the existing lines.
     fn next_addition(&mut self, joins: &Joins) -> NextStep {
         let actual = &mut self.engine.actual;
-        let recordings = &*self.legs.recordings;
+        let recordings = if self.uploads.spooled.is_active() {
+            &[]
+        } else {
+            self.legs.recordings.as_slice()
+        };
         // A recording that includes prompts must start before them.
         if recordings.iter().any(|recording| recording.has_prompts)
             && let Some(step) = actual.record(recordings)
@@ -408,8 +459,9 @@ impl MediaControl<'_> {
     fn next_measurement(&mut self) -> NextStep {
         self.legs.recordings.iter_mut().find_map(|recording| {
             let part = recording.running_part()?;
+            let number = self.uploads.spooled.number_of(recording).unwrap_or(part);
             recording.silence_in(SilencePoll::Due)?.poll = SilencePoll::Running;
-            step_without_result(MediaStep::Silence(part))
+            step_without_result(MediaStep::Silence(number))
         })
     }
 
@@ -446,7 +498,7 @@ impl MediaControl<'_> {
         let FinishedStep {
             purpose,
             result,
-            report,
+            mut report,
             before: previous_state,
         } = self.engine.finish(outcome)?;
 
@@ -462,6 +514,9 @@ impl MediaControl<'_> {
 
         self.apply_silence_result(&result);
         let has_lines = !self.wanted_lines().is_empty();
+        if matches!(purpose, StepPurpose::Record) {
+            self.on_record_step_ended(&result, report.spool_place.take(), has_lines);
+        }
         let uploads = &mut *self.uploads.outbox;
         self.streams
             .on_result(&mut self.legs, uploads, &result, report, has_lines);
@@ -588,6 +643,7 @@ impl MediaControl<'_> {
         }
 
         self.streams.invalidate();
+        self.uploads.spooled.invalidate();
         self.legs.ivr().restart();
     }
 

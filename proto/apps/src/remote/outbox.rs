@@ -49,11 +49,6 @@ impl<T: AsRef<[u8]> + Clone + Default + Into<Bytes>> Outbox<T> {
             .sum()
     }
 
-    /// Returns whether the last attempt has failed.
-    pub(super) const fn is_failing(&self) -> bool {
-        self.failures > 0
-    }
-
     pub(super) fn is_full(&self) -> bool {
         self.bytes() >= BYTES_MAX
     }

@@ -21,6 +21,7 @@ use super::party::{Counter, Parties, Party, PartyStage};
 use super::passwords::hide_passwords;
 use super::setup::CallOrigin;
 use super::shared::SharedQueue;
+use super::spooled_recordings::SpooledRecordings;
 use super::uploads::OpenRecordings;
 use crate::common::{Ms, is_default};
 use crate::media::ivr::Recording;
@@ -83,6 +84,8 @@ pub struct State {
     /// Issues the numbers of parties, playbacks, streams and requests.
     pub(crate) numbers: Counter,
     pub(crate) open_recordings: OpenRecordings,
+    /// The recordings that members spool, until their uploads are queued.
+    pub(crate) spooled_recordings: SpooledRecordings,
     pub(crate) streams: OpenStreams,
     /// The numbers of the playbacks for which a task is loading prompts.
     pub(crate) loads: Vec<u32>,
@@ -269,7 +272,9 @@ impl State {
 
     /// Returns whether a recording has ended and is not uploaded yet.
     pub(super) fn is_uploading(&self) -> bool {
-        self.uploads.len() > 0 || self.open_recordings.is_finishing(&self.recordings)
+        self.uploads.len() > 0
+            || self.open_recordings.is_finishing(&self.recordings)
+            || self.spooled_recordings.is_finishing(&self.recordings)
     }
 
     /// Returns the CDR as the `over` event reports it.

@@ -1,6 +1,6 @@
 //! Transcribes a call's recordings after their upload (SIP.md S12.1).
 //!
-//! If a recording is to be transcribed, its upload also saves its audio, and a [`TranscriptionJob`]
+//! If a recording is to be transcribed, its upload keeps its audio, and a [`TranscriptionJob`]
 //! is queued for that audio. Each run of the task transcribes the next part, which becomes a
 //! `transcribed` event. The job is then queued again with the offset of the following part. A last
 //! run without an offset deletes the audio. That run starts only after the call's record has the

@@ -1,4 +1,5 @@
-//! Turns the files that a media engine records into uploads to the application.
+//! Turns the files that a media engine records into uploads to the application. An engine records
+//! only while a member runs release 0.1. Otherwise `spooled_recordings` takes the place of this.
 //!
 //! Three units are involved:
 //!
@@ -18,6 +19,7 @@ use serde_json::json;
 
 use super::legs::Legs;
 use super::outbox::Outbox;
+use super::spooled_recordings::SpooledRecordings;
 use crate::common::{Ms, is_default};
 use crate::media::commands::{LegAudio, RecordingDelivery, RecordingSource};
 use crate::media::ivr::{Recording, TranscriptionOptions};
@@ -101,6 +103,11 @@ pub(crate) struct OpenRecordings {
 }
 
 impl OpenRecordings {
+    /// Returns whether an engine has finished a file for one of them.
+    pub(super) fn has_audio(&self) -> bool {
+        self.all.iter().any(|open| open.has_parts || open.files > 0)
+    }
+
     /// Returns whether a recording has ended, and its last part is not queued yet.
     pub(super) fn is_finishing(&self, running: &[Recording]) -> bool {
         self.all
@@ -116,6 +123,7 @@ pub(super) struct Uploads<'a> {
     /// The parts that wait to be transcribed.
     pub(super) transcriptions: &'a mut Outbox<String>,
     pub(super) open: &'a mut OpenRecordings,
+    pub(super) spooled: &'a mut SpooledRecordings,
 }
 
 impl Uploads<'_> {
@@ -261,19 +269,12 @@ impl Uploads<'_> {
             is_transcribed: open.transcription.is_some(),
             leading_pause_ms: std::mem::take(&mut open.leading_pause),
             trailing_pause_ms,
+            length_ms: 0,
         };
         self.outbox.push_encoded(part.encode(&source));
 
         if let Some(options) = &open.transcription {
-            let job = TranscriptionJob {
-                app: part.app,
-                name: part.name,
-                number: part.number,
-                place: part.place,
-                is_last,
-                language: options.language.clone(),
-                offset: Some(0),
-            };
+            let job = TranscriptionJob::of_delivery(part, options.language.clone());
             self.transcriptions.push_encoded(json!(job).to_string());
         }
     }

@@ -46,6 +46,7 @@ impl MediaRequest {
         set(&mut fields, 8, &options.attachment);
         set(&mut fields, 9, &options.is_recorded);
         set(&mut fields, 10, &options.speech.clone().map(Json));
+        set(&mut fields, 11, &options.recordings);
         encode(self, &fields)
     }
 
@@ -66,6 +67,7 @@ impl MediaRequest {
             attachment: get(&fields, 8)?,
             is_recorded: get(&fields, 9)?,
             speech: get::<Option<Json<_>>>(&fields, 10)?.map(|Json(speech)| speech),
+            recordings: get(&fields, 11)?,
         };
         Ok((request, options))
     }
@@ -81,6 +83,7 @@ impl MediaResponse {
         set(&mut fields, 2, &report.rtp_timeouts);
         set(&mut fields, 3, &report.room.map(Json));
         set(&mut fields, 4, &report.speech.map(Json));
+        set(&mut fields, 5, &report.spool_place);
         encode(self, &fields)
     }
 
@@ -95,6 +98,7 @@ impl MediaResponse {
             rtp_timeouts: get(&fields, 2)?,
             room: get::<Option<Json<_>>>(&fields, 3)?.map(|Json(room)| room),
             speech: get::<Option<Json<_>>>(&fields, 4)?.map(|Json(speech)| speech),
+            spool_place: get(&fields, 5)?,
         };
         Ok((response, report))
     }
@@ -112,6 +116,7 @@ impl RecordingDelivery {
         set(&mut fields, 7, &source.leading_pause_ms);
         set(&mut fields, 8, &source.trailing_pause_ms);
         set(&mut fields, 9, &source.is_transcribed);
+        set(&mut fields, 10, &source.length_ms);
         encode(self, &fields)
     }
 
@@ -147,6 +152,7 @@ impl RecordingDelivery {
             leading_pause_ms: get(&fields, 7)?,
             trailing_pause_ms: get(&fields, 8)?,
             is_transcribed: get(&fields, 9)?,
+            length_ms: get(&fields, 10)?,
         };
         Ok((delivery, source))
     }

@@ -29,6 +29,7 @@ use crate::remote::open_streams::OpenStreams;
 use crate::remote::outbox::Outbox;
 use crate::remote::shared::SharedQueue;
 use crate::remote::signal_ids::SignalHashes;
+use crate::remote::spooled_recordings::SpooledRecordings;
 use crate::remote::state::State;
 use crate::remote::uploads::OpenRecording;
 
@@ -156,6 +157,8 @@ struct StateExtension<'a> {
     idle_check_at: Option<Ms>,
     #[serde(skip_serializing_if = "is_default")]
     transcriptions: Cow<'a, Outbox<String>>,
+    #[serde(skip_serializing_if = "is_default")]
+    spooled_recordings: Cow<'a, SpooledRecordings>,
 }
 
 impl<'a> StateExtension<'a> {
@@ -218,6 +221,7 @@ impl<'a> StateExtension<'a> {
             has_password: state.has_password,
             idle_check_at: state.idle_check_at,
             transcriptions: Cow::Borrowed(&state.transcriptions),
+            spooled_recordings: Cow::Borrowed(&state.spooled_recordings),
         }
     }
 
@@ -273,6 +277,7 @@ impl<'a> StateExtension<'a> {
         state.has_password = self.has_password;
         state.idle_check_at = self.idle_check_at;
         state.transcriptions = self.transcriptions.into_owned();
+        state.spooled_recordings = self.spooled_recordings.into_owned();
     }
 }
 

@@ -26,6 +26,7 @@ mod recordings;
 mod rooms;
 mod schema;
 mod speech;
+mod spooled_recordings;
 mod streams;
 mod twiml;
 mod twiml_call;

@@ -8,7 +8,6 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -133,8 +132,6 @@ pub(super) struct RoomTable {
 
 pub(crate) struct RoomHost {
     pub(super) table: Mutex<RoomTable>,
-    /// Where rooms are recorded.
-    pub(super) recording_dir: Option<PathBuf>,
     /// Whether this member is about to exit, and gives up the rooms that it serves.
     pub(super) evacuation: watch::Sender<bool>,
     started: Instant,
@@ -154,10 +151,9 @@ fn new_room_id(token: u64) -> u64 {
 }
 
 impl RoomHost {
-    pub(crate) fn new(recording_dir: Option<PathBuf>) -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             table: Mutex::default(),
-            recording_dir,
             evacuation: watch::Sender::new(false),
             started: Instant::now(),
         }

@@ -7,7 +7,7 @@
 pub(crate) mod client;
 pub mod control;
 pub(crate) mod host;
-pub(crate) mod recording;
+mod recording;
 mod roster;
 mod seat_io;
 mod task;

@@ -270,10 +270,9 @@ impl RoomTask {
 
         let running = self.recorder.take();
         self.recorder = roster.recording.map(|id| {
-            let dir = streams.rooms.recording_dir.clone();
             running
                 .filter(|recorder| recorder.index() == id.index)
-                .unwrap_or_else(|| RoomRecorder::start(dir, self.app.clone(), id))
+                .unwrap_or_else(|| RoomRecorder::start(streams, &self.app, id))
         });
         if let Some(recorder) = &mut self.recorder {
             recorder.is_paused = !roster.is_recording;

@@ -28,8 +28,9 @@ declare_keys! {
     /// ({range}). Default: {default}.
     const SWEEP_S: Key<Number> = Key::number("sweep_s", 1..=3_600, || 60);
 
-    /// The path at which this member can access rtpengine's `--recording-dir`. Default: the same
-    /// path as on the server.
+    /// Only for an upgrade from 0.1, whose members record through the engine: the path at which
+    /// this member can access rtpengine's `--recording-dir`. Default: the same path as on the
+    /// server.
     const RECORDING_DIR: Key<Text> =
         Key::text("recording_dir", None).example(r#""/var/spool/rtpengine""#);
 

@@ -307,8 +307,8 @@ impl Engine {
 pub struct Engines(pub(crate) Arc<[Arc<Engine>]>);
 
 impl Engines {
-    /// Returns the directory in which conference rooms are recorded: the first `recording_dir` of
-    /// any engine.
+    /// Returns the directory in which release 0.1 records conference rooms: the first
+    /// `recording_dir` of any engine.
     pub(crate) fn recording_dir(&self) -> Option<PathBuf> {
         self.0
             .iter()

@@ -6,7 +6,7 @@
 //!   rtpengine 10.5 lets all inner ends use the same one, but 26.0 keeps the UA's payload type.
 //! - It has a listen-only stream beside another destination. That stream subscribes to the hop,
 //!   which unlike a UA's tag always has plain G.711 and is never renegotiated.
-//! - It sends to a stream during a recording, because the engine records only what it receives.
+//! - It is recorded. The members that record it subscribe to the hop too.
 //!
 //! A hop is also used when a line that has a bot enters a conference room. It connects the bot's
 //! stream to the line's stream at the member that mixes the room. The two streams may be at
@@ -34,6 +34,44 @@ pub(crate) struct Tap {
     pub(crate) sender: LineId,
     /// The address of the stream that gets the copy.
     pub(crate) target: SocketAddr,
+}
+
+/// A tag that gets a copy of what the engine receives from another.
+pub(super) struct Subscription<'a> {
+    pub(super) source_tag: &'a str,
+    pub(super) tag: &'a str,
+}
+
+impl Subscription<'_> {
+    /// Creates the tag, which sends to `target`. The source may have telephone-event with these
+    /// payload types.
+    pub(super) async fn create(
+        &self,
+        session: &mut EngineSession<'_>,
+        law: Law,
+        event_payload_types: [u8; 2],
+        target: SocketAddr,
+    ) -> Result<(), MediaError> {
+        let tags = json!({"from-tag": self.source_tag, "to-tag": self.tag});
+        let mut answer = tags.clone();
+
+        // The answer accepts every payload type, so that nothing is transcoded.
+        let offer = session.describe("subscribe request", tags).await?;
+        let mut events = event_payload_types.to_vec();
+        events.retain(|number| offer.contains(&format!("a=rtpmap:{number} ")));
+        events.dedup();
+
+        answer["sdp"] = inner_sdp(target, law, &events, "a=recvonly").into();
+        answer["flags"] = json!(INNER_FLAGS);
+        session.request("subscribe answer", answer).await.map(drop)
+    }
+
+    pub(super) async fn delete(&self, session: &mut EngineSession<'_>) -> Result<(), MediaError> {
+        let tags = json!({"from-tag": self.source_tag, "to-tag": self.tag});
+        session.request("unsubscribe", tags).await?;
+        let tag = json!({"from-tag": self.tag, "delete-delay": 0});
+        session.request("delete", tag).await.map(drop)
+    }
 }
 
 /// The number of a hop's sides. Their tags have the indexes 0 and 1, and the tags of its taps
@@ -88,6 +126,10 @@ impl Hop {
     /// Returns the tag that belongs to this index of `addresses`.
     fn tag(&self, index: usize) -> String {
         format!("{}-{index}", self.name)
+    }
+
+    fn involves(&self, lines: [LineId; 2]) -> bool {
+        lines.iter().any(|line| self.plan.lines.contains(line))
     }
 
     /// Returns the side that a tap subscribes to.
@@ -149,22 +191,13 @@ impl Hop {
         law: Law,
     ) -> Result<(), MediaError> {
         for (tap, index) in self.plan.taps.iter().zip(SIDES..) {
-            let tags = json!({"from-tag": self.tag(self.side_of(tap)), "to-tag": self.tag(index)});
-            let mut answer = tags.clone();
-
-            // The answer accepts every payload type, so that nothing is transcoded.
-            let offer = session.describe("subscribe request", tags).await?;
-            let events = self
-                .plan
-                .payload_types
-                .iter()
-                .filter(|number| offer.contains(&format!("a=rtpmap:{number} ")));
-            let mut events = Vec::from_iter(events.copied());
-            events.dedup();
-
-            answer["sdp"] = inner_sdp(tap.target, law, &events, "a=recvonly").into();
-            answer["flags"] = json!(INNER_FLAGS);
-            session.request("subscribe answer", answer).await?;
+            let subscription = Subscription {
+                source_tag: &self.tag(self.side_of(tap)),
+                tag: &self.tag(index),
+            };
+            subscription
+                .create(session, law, self.plan.payload_types, tap.target)
+                .await?;
         }
 
         Ok(())
@@ -172,10 +205,11 @@ impl Hop {
 
     async fn delete(self, session: &mut EngineSession<'_>) -> Result<(), MediaError> {
         for (tap, index) in self.plan.taps.iter().zip(SIDES..) {
-            let tags = json!({"from-tag": self.tag(self.side_of(tap)), "to-tag": self.tag(index)});
-            session.request("unsubscribe", tags).await?;
-            let tap_tag = json!({"from-tag": self.tag(index), "delete-delay": 0});
-            session.request("delete", tap_tag).await?;
+            let subscription = Subscription {
+                source_tag: &self.tag(self.side_of(tap)),
+                tag: &self.tag(index),
+            };
+            subscription.delete(session).await?;
         }
 
         let tags = json!({"from-tag": self.tag(0), "to-tag": self.tag(1), "delete-delay": 0});
@@ -218,6 +252,36 @@ impl Hops {
         })
     }
 
+    /// Returns the tags of the near and the far side of the line's hop, and its payload types of
+    /// telephone-event.
+    pub(super) fn sides(&self, line: LineId) -> Option<([String; SIDES], [u8; SIDES])> {
+        self.hops.iter().find_map(|hop| {
+            let side = hop.plan.lines.iter().position(|other| *other == line)?;
+            Some(([hop.tag(side), hop.tag(1 - side)], hop.plan.payload_types))
+        })
+    }
+
+    fn of_lines(&self, lines: [LineId; 2]) -> impl Iterator<Item = &Hop> {
+        self.hops.iter().filter(move |hop| hop.involves(lines))
+    }
+
+    fn is_current(&self, lines: [LineId; 2], wanted: Option<&HopPlan>) -> bool {
+        self.of_lines(lines).map(|hop| &hop.plan).eq(wanted)
+    }
+
+    /// Returns the tags of the sides that [`Self::update`] would delete.
+    pub(super) fn outdated_sides(
+        &self,
+        lines: [LineId; 2],
+        wanted: Option<&HopPlan>,
+    ) -> Vec<String> {
+        if self.is_current(lines, wanted) {
+            return Vec::new();
+        }
+        let hops = self.of_lines(lines);
+        hops.flat_map(|hop| [hop.tag(0), hop.tag(1)]).collect()
+    }
+
     /// Returns whether another owner of the call, as during a partition, has replaced the hop of
     /// this line or seat. The engine then lacks the hop's tag, or sends from it to another address.
     pub(crate) async fn is_replaced(
@@ -252,17 +316,11 @@ impl Hops {
         lines: [LineId; 2],
         wanted: Option<HopPlan>,
     ) -> Result<HopUpdate, MediaError> {
-        let involves_lines = |hop: &Hop| lines.iter().any(|line| hop.plan.lines.contains(line));
-        let current = self
-            .hops
-            .iter()
-            .filter(|hop| involves_lines(hop))
-            .map(|hop| &hop.plan);
-        if current.eq(&wanted) {
+        if self.is_current(lines, wanted.as_ref()) {
             return Ok(HopUpdate::Unchanged);
         }
 
-        while let Some(at) = self.hops.iter().position(involves_lines) {
+        while let Some(at) = self.hops.iter().position(|hop| hop.involves(lines)) {
             match self.hops.remove(at).delete(session).await {
                 // A previous owner may have deleted it under other cookies.
                 Ok(()) | Err(MediaError::Refused(_)) => {}

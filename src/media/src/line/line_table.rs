@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::hop::{DEFAULT_PAYLOAD_TYPE, HopPlan, Hops, STREAM_SIDE, Tap};
 use super::prompt_copy::PromptCopy;
+use super::recorder_taps::{RecorderTap, TapPlan};
 use crate::engine::sdp::{EndpointSdp, Law, SdpLayout, StreamMode};
 use crate::engine::{DISCARD_ADDR, MediaError};
 
@@ -116,6 +117,10 @@ pub(crate) struct LineTable {
     /// How each stream is connected, unless it is the main stream of the line with its ID.
     pub(crate) attachments: BTreeMap<LineId, Attachment>,
     pub(crate) prompt_copies: BTreeMap<LineId, PromptCopy>,
+    pub(crate) recorder_taps: Vec<RecorderTap>,
+    /// The wanted `recorder_taps`. Each step derives it from the call's recorders.
+    pub(crate) tap_plan: TapPlan,
+    /// Whether the engine writes a pcap file.
     pub(crate) is_recording: bool,
     /// Set while this node sends a digit. The line's inner end then exchanges RTP with this node.
     pub(crate) digit_source: Option<DigitSource>,
@@ -147,6 +152,7 @@ impl LineTable {
         self.streams.clear();
         self.attachments.clear();
         self.prompt_copies.clear();
+        self.recorder_taps.clear();
         self.hops = Hops::default();
         self.uses_sha384 = is_same_engine && !self.uses_sha384;
     }
@@ -289,8 +295,9 @@ impl LineTable {
     fn wanted_stream_hop(&self, line: LineId, state: &LineState) -> Option<HopPlan> {
         let main = self.main_stream(line);
         let taps = self.taps(line, STREAM_SIDE);
-        let records_stream = main.is_some() && self.is_recording;
-        if taps.is_empty() && !records_stream {
+        // An engine's pcap file has only what the engine receives.
+        let is_recorded = self.tap_plan.includes(line) || (main.is_some() && self.is_recording);
+        if taps.is_empty() && !is_recorded {
             return None;
         }
 
@@ -312,7 +319,8 @@ impl LineTable {
         let payload_types = lines.map(|line| self.hops.payload_type(line));
         let taps = [self.taps(lower, higher), self.taps(higher, lower)].concat();
 
-        let is_needed = payload_types[0] != payload_types[1] || !taps.is_empty();
+        let is_recorded = lines.iter().any(|line| self.tap_plan.includes(*line));
+        let is_needed = payload_types[0] != payload_types[1] || !taps.is_empty() || is_recorded;
         is_needed.then_some(HopPlan {
             lines,
             targets,

@@ -18,6 +18,7 @@ use super::dtmf_sender::{DigitStream, DtmfSender};
 use super::hop::{DEFAULT_PAYLOAD_TYPE, HopPlan, HopUpdate};
 use super::line_table::{AttachedStream, DigitSource, LineState, LineTable, OpenFilters};
 use super::prompt_copy::{self, PromptCopy};
+use super::recorder_taps::{self, TapPlan};
 use crate::engine::dtmf::UA_TAG;
 use crate::engine::sdp::{
     EndpointSdp, INNER_FLAGS, Law, OfferParams, SdpLayout, StreamMode, build_sdp,
@@ -106,6 +107,17 @@ impl Lines<'_> {
         }
 
         for (line, state) in self.table.lines.clone() {
+            // The other side may also have replaced the hop through which the line is recorded.
+            if self.table.streams.is_empty()
+                && self.table.tap_plan.includes(line)
+                && self.table.hops.is_replaced(&self.session, line).await?
+            {
+                self.set_hop([line; 2], None).await?;
+                self.update_hop_and_connect(line).await?;
+                self.line_mut(line)?.open_filters = state.open_filters.inverted();
+                continue;
+            }
+
             let expected = self.table.destination(line);
             let is_unconnected = |to: SocketAddr| to == state.inner || to == DISCARD_ADDR;
             if is_unconnected(expected) {
@@ -317,11 +329,45 @@ impl Lines<'_> {
         lines: [LineId; 2],
         wanted: Option<HopPlan>,
     ) -> Result<HopUpdate, MediaError> {
+        let outdated = self.table.hops.outdated_sides(lines, wanted.as_ref());
+        recorder_taps::detach(&mut self.session, self.table, &outdated).await?;
+
         let law = self.table.law();
-        self.table
-            .hops
-            .update(&mut self.session, law, lines, wanted)
-            .await
+        let hops = &mut self.table.hops;
+        let update = hops.update(&mut self.session, law, lines, wanted).await?;
+        if update == HopUpdate::Changed {
+            self.update_recorder_taps().await?;
+        }
+        Ok(update)
+    }
+
+    /// Gives the recorders a tap of each recorded tag. A tap that the engine refuses does not fail
+    /// the step. It is left to [`Self::set_tap_plan`], which fails only the recording.
+    async fn update_recorder_taps(&mut self) -> Result<(), MediaError> {
+        match recorder_taps::update(&mut self.session, self.table).await {
+            Err(MediaError::Refused(_)) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Makes the engine send the audio of these recordings to their recorders. A hop that is no
+    /// longer needed stays until its line changes, because deleting it would interrupt the audio.
+    pub(crate) async fn set_tap_plan(&mut self, plan: TapPlan) -> Result<(), MediaError> {
+        // A new owner that repeats this step may have other recorders. Its commands then need other
+        // cookies, or the engine would replay its cached responses.
+        for target in &plan.targets {
+            self.session.vary_cookies(target);
+        }
+        self.table.tap_plan = plan;
+        recorder_taps::forget_deleted(&self.session, self.table).await?;
+
+        for (line, state) in self.table.lines.clone() {
+            let lacks_hop = self.table.hops.addresses(line).is_none();
+            if lacks_hop && state.mode.is_some() && self.table.tap_plan.includes(line) {
+                self.update_hop_and_connect(line).await?;
+            }
+        }
+        recorder_taps::update(&mut self.session, self.table).await
     }
 
     /// Returns the table's address of the line's inner end, without querying the engine.
@@ -725,7 +771,7 @@ impl Lines<'_> {
 
         copy.is_playing = is_copied;
         self.table.prompt_copies.insert(line, copy);
-        Ok(())
+        self.update_recorder_taps().await
     }
 
     /// Deletes the line from the engine, with its hops and its copy of prompts.
@@ -741,6 +787,8 @@ impl Lines<'_> {
 
         self.set_hop([line; 2], None).await?;
         if self.table.prompt_copies.remove(&line).is_some() {
+            let copy = [prompt_copy::tag(line)];
+            recorder_taps::detach(&mut self.session, self.table, &copy).await?;
             PromptCopy::delete(&mut self.session, line).await?;
         }
 
@@ -753,7 +801,7 @@ impl Lines<'_> {
         Ok(())
     }
 
-    /// Starts a recording and returns the path of its file.
+    /// Makes the engine write a pcap file, and returns its path.
     pub(crate) async fn record(&mut self) -> Result<String, MediaError> {
         self.session.request("start recording", json!({})).await?;
         self.table.is_recording = true;
@@ -774,7 +822,8 @@ impl Lines<'_> {
         }
 
         self.session.request("stop recording", json!({})).await?;
-        let reason = "the media engine needs --recording-dir and --recording-method=pcap";
+        let reason = "while a member runs release 0.1, the media engine needs --recording-dir and \
+                      --recording-method=pcap";
         Err(MediaError::Refused(reason.into()))
     }
 }

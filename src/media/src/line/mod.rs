@@ -6,3 +6,4 @@ pub(crate) mod hop;
 pub(crate) mod line_table;
 pub(crate) mod lines;
 pub(crate) mod prompt_copy;
+pub(crate) mod recorder_taps;

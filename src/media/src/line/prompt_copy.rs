@@ -1,8 +1,8 @@
 //! Lets a recording include the prompts of a line.
 //!
-//! An engine records only the packets that it receives, and a prompt is only sent. A prompt that
+//! An engine copies only the packets that it receives, and a prompt is only sent. A prompt that
 //! must be recorded is therefore also played to a further tag. That tag's address is the engine's
-//! own port, where the packets are recorded and then blocked.
+//! own port, where the packets are copied for the recording and then discarded.
 
 use std::net::SocketAddr;
 

@@ -474,14 +474,8 @@ impl StreamHandle {
         }
     }
 
-    /// Applies an update, and returns the stream's status. From now on, the call is signalled if
-    /// the stream is lost.
-    pub(crate) async fn update(
-        self,
-        streams: &Arc<Streams>,
-        owner: StreamOwner,
-        update: StreamUpdate,
-    ) -> Option<HostStatus> {
+    /// Signals the call from now on if the stream is lost.
+    pub(super) fn monitor(self, streams: &Arc<Streams>, owner: StreamOwner) {
         let start = || {
             spawn(monitor(streams.clone(), self.host));
             MonitoredStreams::new()
@@ -491,6 +485,17 @@ impl StreamHandle {
             .entry(self.host)
             .or_insert_with(start)
             .insert(self.token, owner);
+    }
+
+    /// Applies an update, and returns the stream's status. From now on, the call is signalled if
+    /// the stream is lost.
+    pub(crate) async fn update(
+        self,
+        streams: &Arc<Streams>,
+        owner: StreamOwner,
+        update: StreamUpdate,
+    ) -> Option<HostStatus> {
+        self.monitor(streams, owner);
 
         let update = HostRequest::Update(self.token, Box::new(update));
         if let Some(HostReply::Status(status)) = request(streams, self.host, &update).await {
@@ -519,14 +524,14 @@ impl StreamHandle {
         spawn(async move { drop(request(&streams, self.host, &close).await) });
     }
 
-    fn stop_monitoring(self, streams: &Streams) -> Option<StreamOwner> {
+    pub(super) fn stop_monitoring(self, streams: &Streams) -> Option<StreamOwner> {
         locked(&streams.monitor.streams)
             .get_mut(&self.host)?
             .remove(&self.token)
     }
 
     /// Signals the stream's call that the stream is lost, and retries in the background.
-    fn report_loss(self, streams: &Streams) {
+    pub(super) fn report_loss(self, streams: &Streams) {
         let owner = self.stop_monitoring(streams);
         let (Some(StreamOwner { call, line }), Some(node)) = (owner, streams.apps.node().cloned())
         else {

@@ -30,6 +30,7 @@ use super::Streams;
 use super::attachment::has_detached;
 use super::connect::Bots;
 use super::recognition::RecognitionTask;
+use super::recorder::{RecorderStatus, RecorderUpdate};
 use super::reporter::Reporter;
 use super::task::StreamTask;
 use super::threads::{Thread, Threads};
@@ -38,7 +39,7 @@ use crate::engine::Engines;
 
 /// The prefix of a [`HostRequest`] in JSON, among the requests between members.
 pub(crate) const REQUEST_PREFIX: &[u8] = b"\0streams1";
-const NO_APP: &str = "the node does not have the application";
+pub(super) const NO_APP: &str = "the node does not have the application";
 
 /// The parameters with which a stream is opened.
 #[derive(Clone, Serialize, Deserialize)]
@@ -85,13 +86,15 @@ pub(crate) enum HostRequest {
     Update(u64, Box<StreamUpdate>),
     /// Ends a stream.
     Close(u64),
-    /// Asks which of these streams the host does not have.
+    /// Asks which of these streams or recorders the host does not have.
     Check(Vec<u64>),
     /// Asks how many more streams of this application the member accepts.
     Capacity(String),
     /// Drops a stream that continues at another host.
     Release(u64),
     Room(RoomRequest),
+    /// Opens, changes or closes the recorder of a call.
+    Record(Box<RecorderUpdate>),
 }
 
 /// All that a host knows of a stream.
@@ -126,6 +129,7 @@ pub(crate) enum HostReply {
     Capacity(usize),
     Refused(String),
     Room(RoomReply),
+    Recorder(RecorderStatus),
 }
 
 /// One audio stream of a call, as the admin API lists it.
@@ -206,7 +210,7 @@ impl Drop for HostedStream {
     }
 }
 
-fn bind_for(engine: SocketAddr) -> io::Result<UdpSocket> {
+pub(super) fn bind_for(engine: SocketAddr) -> io::Result<UdpSocket> {
     let any: IpAddr = match engine {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
@@ -214,13 +218,18 @@ fn bind_for(engine: SocketAddr) -> io::Result<UdpSocket> {
     UdpSocket::bind((any, 0))
 }
 
+/// Returns the source address of the packets from this port to the engine.
+pub(super) fn source_address(engine: SocketAddr, port: u16) -> io::Result<SocketAddr> {
+    // Connecting a UDP socket sends nothing, but makes the kernel select the source address.
+    let socket = bind_for(engine)?;
+    socket.connect(engine)?;
+    Ok(SocketAddr::new(socket.local_addr()?.ip(), port))
+}
+
 impl HostedStream {
     /// Returns the source address of its packets to the engine.
     pub(crate) fn address_towards(&self, engine: SocketAddr) -> io::Result<SocketAddr> {
-        // Connecting a UDP socket sends nothing, but makes the kernel select the source address.
-        let socket = bind_for(engine)?;
-        socket.connect(engine)?;
-        Ok(SocketAddr::new(socket.local_addr()?.ip(), self.port))
+        source_address(engine, self.port)
     }
 
     /// Returns a reporter that notifies this stream's call of changes, and names the stream by
@@ -425,10 +434,12 @@ impl Host {
                 missing(token)
             }
             HostRequest::Check(tokens) => {
-                let is_missing = |token: &u64| self.find(*token).is_none();
+                let is_missing =
+                    |token: &u64| self.find(*token).is_none() && !streams.recorders.check(*token);
                 HostReply::Missing(tokens.iter().copied().filter(is_missing).collect())
             }
             HostRequest::Room(request) => streams.rooms.handle(streams, request),
+            HostRequest::Record(update) => streams.recorders.update(streams, update),
         }
     }
 

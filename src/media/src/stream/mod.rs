@@ -5,7 +5,7 @@
 //! audio and may send audio back. A stream's *host* is the cluster member that has its RTP socket
 //! and its WebSocket. The module `host` holds the streams of this member, and runs one `task` for
 //! each on the `threads`. The call's owner uses `client` to reach the host and to detect its
-//! failure. The host may be another member.
+//! failure. The host may be another member. A `recorder` is reached in the same way.
 
 mod attachment;
 pub(crate) mod client;
@@ -13,6 +13,8 @@ mod connect;
 mod connection;
 pub(crate) mod host;
 mod recognition;
+mod recorder;
+pub(crate) mod recorder_steps;
 pub(crate) mod reporter;
 pub(crate) mod steps;
 mod task;
@@ -20,6 +22,7 @@ pub(crate) mod threads;
 pub(crate) mod ticks;
 
 use std::future::ready;
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 
@@ -35,10 +38,13 @@ pub(crate) use self::connect::connect_early;
 pub use self::connection::check;
 use self::host::Host;
 pub use self::host::StreamRow;
+use self::recorder::Recorders;
 pub(crate) use crate::conference::client::leave;
 use crate::conference::host::RoomHost;
 use crate::engine::Engines;
 use crate::prompt::PromptCache;
+use crate::spool::Request;
+use crate::spool::members::Spools;
 
 /// A node's state for audio streams, both as their host and as the owner of their calls.
 pub struct Streams {
@@ -48,25 +54,47 @@ pub struct Streams {
     monitor: HostMonitor,
     bots: Arc<Bots>,
     pub(crate) rooms: RoomHost,
-    engines: Engines,
+    recorders: Recorders,
+    pub(crate) spools: Arc<Spools>,
+    pub(crate) engines: Engines,
     /// Lets a method that has only `&self` start a task.
     pub(crate) weak_self: Weak<Self>,
 }
 
 impl Streams {
-    pub fn new(apps: &Arc<RemoteApps>, engines: &Engines) -> Arc<Self> {
+    /// `spool` is the directory for recordings.
+    pub fn new(apps: &Arc<RemoteApps>, engines: &Engines, spool: PathBuf) -> Arc<Self> {
         let streams = Arc::new_cyclic(|weak_self| Self {
             apps: apps.clone(),
             prompts: Arc::default(),
             host: Host::default(),
             monitor: HostMonitor::default(),
             bots: Arc::default(),
-            rooms: RoomHost::new(engines.recording_dir()),
+            rooms: RoomHost::new(),
+            recorders: Recorders::default(),
+            spools: Arc::new(Spools::new(spool, apps.clone())),
             engines: engines.clone(),
             weak_self: weak_self.clone(),
         });
         apps.set_stream_capacity(Arc::<Self>::downgrade(&streams));
+        if !engines.0.is_empty() {
+            streams.spools.local.start();
+        }
         streams
+    }
+
+    /// Writes the audio that the recorders still hold. A node calls it just before it exits.
+    pub async fn flush_recordings(&self) {
+        if self.engines.0.is_empty() {
+            return;
+        }
+
+        let spool = &self.spools.local;
+        self.recorders.close_all(spool);
+        // Requests are executed in order, so this one waits for the writes.
+        if let Err(error) = spool.execute(Request::List(Vec::new())).await {
+            tracing::warn!(%error, "cannot write the end of the recordings");
+        }
     }
 
     /// Moves this member's rooms to other members. A draining node calls it just before it exits.
@@ -74,8 +102,8 @@ impl Streams {
         self.rooms.evacuate().await;
     }
 
-    /// Serves another member's request about streams, rooms or workers. Returns `None` if it is for
-    /// another subsystem.
+    /// Serves another member's request about streams, rooms, spools or workers. Returns `None` if
+    /// it is for another subsystem.
     ///
     /// If the link between two members has failed, a third member forwards their requests.
     /// Forwarded requests are served only here, so they cannot reach another subsystem.
@@ -84,6 +112,10 @@ impl Streams {
         sender: NodeId,
         request: &Bytes,
     ) -> Option<Pin<Box<dyn Future<Output = Bytes> + Send>>> {
+        if let Some(response) = self.spools.serve(request) {
+            return Some(Box::pin(response));
+        }
+
         let respond = |origin, request: &[u8]| {
             if self.apps.on_batch(origin, request) {
                 Some(Vec::new())

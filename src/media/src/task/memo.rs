@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use callring_apps::media_commands::LineId;
 
-use super::recording::RecordingFile;
 use crate::engine::EngineId;
+use crate::engine_files::pcap::RecordingFile;
 use crate::line::line_table::LineTable;
+use crate::stream::recorder_steps::StoredRecorders;
 use crate::stream::steps::StoredStreams;
 
 /// The session state that a step gets in
@@ -17,7 +18,9 @@ pub(crate) struct Memo {
     /// The engine that has the call's lines.
     pub(crate) engine: Option<EngineId>,
     pub(crate) table: LineTable,
-    /// The recording in progress.
+    /// The members that record the call.
+    pub(crate) recorders: StoredRecorders,
+    /// The pcap file that the engine is writing.
     pub(crate) recording: Option<RecordingFile>,
     /// The engines that have rejected the call because they were full. They are skipped until an
     /// engine has produced SDP for the call, or a move has failed.

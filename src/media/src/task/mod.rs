@@ -9,19 +9,18 @@
 //! [`StepResult::Lost`]. It then requests a *move*, which rebuilds its lines on another engine.
 
 mod memo;
-pub(crate) mod recording;
+mod recording;
 mod relay;
-mod silence;
 mod stored;
 mod transcription;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use callring_apps::conference::LEAVE_ROOM;
+use callring_apps::conference::{LEAVE_ROOM, StepVersion};
 use callring_apps::media_commands::{
     CONNECT_BOT, DELIVER_RECORDING, LOAD_PROMPT, LineId, MEDIA_STEP, MediaRequest, MediaResponse,
-    MediaStep, SILENCE, StepOptions, StepResult, StreamReport,
+    MediaStep, SILENCE, SpooledRecording, StepOptions, StepResult, StreamReport,
 };
 use callring_apps::speech::TRANSCRIBE;
 use callring_proto::app::{BoxError, TaskRun};
@@ -30,15 +29,18 @@ use callring_runtime::util::spawn_blocking;
 use callring_webhooks::{RemoteApp, RemoteApps};
 
 use self::memo::Memo;
-use self::recording::{RecordingFile, RecordingUploader};
-use self::silence::SilenceDetector;
+use self::recording::RecordingUploader;
 use crate::engine::sdp::EndpointSdp;
 use crate::engine::{Engine, EngineSession, Engines, MediaError, rollover};
+use crate::engine_files::pcap::RecordingFile;
+use crate::engine_files::silence::SilenceDetector;
 use crate::line::lines::{Lines, ua_tag};
 use crate::line::prompt_copy;
 use crate::prompt::loading::StepPrompt;
 use crate::prompt::player::{Playback, Player};
 use crate::prompt::{AudioFile, display_name, loading};
+use crate::spool::members::can_all_spool;
+use crate::stream::recorder_steps::RecorderSteps;
 use crate::stream::steps::{EngineCheck, StreamSteps};
 use crate::stream::{Streams, connect_early, leave};
 
@@ -60,7 +62,11 @@ struct MediaRunner {
 /// members' requests to [`Streams::serve`].
 pub fn add_media_tasks(tasks: Tasks, engines: &Engines, streams: &Arc<Streams>) -> Tasks {
     let apps = &streams.apps;
-    let uploader = Arc::new(RecordingUploader::new(engines.clone(), apps.clone()));
+    let uploader = Arc::new(RecordingUploader::new(
+        engines.clone(),
+        apps.clone(),
+        streams.spools.clone(),
+    ));
     let runner = Arc::new(MediaRunner {
         engines: engines.clone(),
         apps: apps.clone(),
@@ -74,9 +80,8 @@ pub fn add_media_tasks(tasks: Tasks, engines: &Engines, streams: &Arc<Streams>) 
         move |run| loading::await_any(prompts.clone(), apps.clone(), run)
     };
     let transcribe = {
-        let engines = engines.clone();
-        let apps = apps.clone();
-        move |run| Box::pin(transcription::run(engines.clone(), apps.clone(), run))
+        let streams = streams.clone();
+        move |run| Box::pin(transcription::run(streams.clone(), run))
     };
     let connect_bot = {
         let streams = streams.clone();
@@ -120,7 +125,22 @@ impl MediaRunner {
             streams: &mut stored_streams,
         };
 
+        // Its recorders remain too.
+        let version = StepVersion {
+            epoch: run.epoch,
+            step: request.number,
+        };
+        let recorders = RecorderSteps::new(
+            &self.streams,
+            &request.app,
+            run.key,
+            version,
+            std::mem::take(&mut previous.recorders),
+            &previous.table,
+        );
+
         let mut step = StepRun {
+            recorders,
             runner: &self,
             run: &run,
             request: &request,
@@ -163,6 +183,7 @@ impl MediaRunner {
         self.engines.untrack_on_other_engines(run.key, memo.engine);
         streams.update_routes(&memo.table, step.engine_check).await;
         memo.streams = stored_streams;
+        memo.recorders = step.recorders.finish(&memo.table).await;
 
         let memo = memo.encode()?;
         Ok(MediaResponse { memo, result }.encode(report))
@@ -183,6 +204,7 @@ struct StepRun<'a> {
     options: StepOptions,
     report: StreamReport,
     memo: Memo,
+    recorders: RecorderSteps<'a>,
     /// Set by a move of a call that has streams, after it has queried the previous engine.
     engine_check: EngineCheck,
     /// A line that has moved, and whose packets the new engine cannot decrypt.
@@ -275,7 +297,7 @@ impl<'a> StepRun<'a> {
             MediaStep::Hide(line, hides) => self.lines()?.hide_digits(line, hides).await?,
             MediaStep::Record(_) => self.record().await?,
             MediaStep::Recorded(_) => result = self.stop_recording().await?,
-            MediaStep::Silence(_) => result = self.measure_silence().await?,
+            MediaStep::Silence(number) => result = self.measure_silence(number).await?,
             MediaStep::SendDigit(line, digit, duration_ms) => {
                 self.send_digit(line, digit, duration_ms).await?;
                 result = StepResult::Plays(0);
@@ -498,11 +520,19 @@ impl<'a> StepRun<'a> {
         result
     }
 
-    async fn measure_silence(&mut self) -> Result<StepResult, MediaError> {
+    async fn measure_silence(&mut self, number: u32) -> Result<StepResult, MediaError> {
         // A failed engine must not look like a silent caller.
         let engine = self.engine().ok_or(MediaError::Lost)?;
         if !engine.has(self.run.key).await {
             return Err(MediaError::Lost);
+        }
+
+        if !self.recorders.stored.is_empty() {
+            let ms = self
+                .recorders
+                .measure_silence(number, &self.memo.table)
+                .await;
+            return Ok(StepResult::Silent(ms.try_into().unwrap_or(u32::MAX)));
         }
 
         let no_recording = || MediaError::Refused("no recording is active".into());
@@ -527,10 +557,39 @@ impl<'a> StepRun<'a> {
     }
 
     async fn record(&mut self) -> Result<(), MediaError> {
-        let started = RecordingFile::start(&mut self.lines()?).await;
-        self.memo.recording =
-            Some(started.inspect_err(|error| self.report_recording_error(error))?);
-        Ok(())
+        let view = self.runner.streams.spools.view();
+        let can_start = view.is_ok_and(|view| can_all_spool(&view));
+        let result = match self.options.recordings.take() {
+            // A call that has begun to spool goes on, even if an older member has joined.
+            Some(wanted) if can_start || wanted.is_empty() || !self.recorders.stored.is_empty() => {
+                self.spool(wanted).await
+            }
+            _ => {
+                let started = RecordingFile::start(&mut self.lines()?).await;
+                started.map(|file| self.memo.recording = Some(file))
+            }
+        };
+        result.inspect_err(|error| self.report_recording_error(error))
+    }
+
+    /// Makes members record exactly these recordings.
+    async fn spool(&mut self, wanted: Vec<SpooledRecording>) -> Result<(), MediaError> {
+        let has_recordings = !wanted.is_empty();
+        let result = self
+            .recorders
+            .set_recordings(wanted, &self.memo.table)
+            .await;
+        self.report.spool_place = Some(self.recorders.stored.place());
+
+        let plan = self.recorders.stored.tap_plan();
+        let tapped = match self.lines() {
+            Ok(mut lines) => lines.set_tap_plan(plan).await,
+            // The call has no line, and the next one gets its taps when it is created.
+            Err(_) => Ok(()),
+        };
+        result.map_err(MediaError::Refused)?;
+        // The end of the last recording does not depend on the engine.
+        if has_recordings { tapped } else { Ok(()) }
     }
 
     fn report_recording_error(&self, error: &MediaError) {
@@ -540,7 +599,7 @@ impl<'a> StepRun<'a> {
         }
     }
 
-    /// Stops the recording. What an engine wrote before it failed is delivered too.
+    /// Finishes the engine's pcap file. What an engine wrote before it failed is delivered too.
     async fn stop_recording(&mut self) -> Result<StepResult, MediaError> {
         let Some(mut recording) = self.memo.recording.take() else {
             return Err(MediaError::Refused("nothing was recorded".into()));

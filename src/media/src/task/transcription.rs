@@ -1,25 +1,24 @@
-//! Transcribes a recording, one part in each task. The task that delivered the recording has saved
-//! its audio as PCMU in `recording_dir`.
+//! Transcribes a recording after its upload, one part in each task.
 //!
 //! Long audio is cut at a quiet moment, so that no word is split. Each task returns the offset of
 //! the next part, which the call passes to the next task. A last task without an offset deletes the
-//! file.
+//! audio.
 
-use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom};
-use std::path::Path;
 use std::sync::Arc;
 
 use callring_apps::speech::{NO_RECOGNISER, TranscribedPart, TranscriptionJob};
 use callring_proto::app::{BoxError, TaskRun};
 use callring_proto::base::ids::CallId;
-use callring_runtime::util::{blocking, spawn_blocking};
-use callring_webhooks::audio::pcm::{RATE, from_ulaw};
+use callring_runtime::http::chunks;
+use callring_stream::StoredFrame;
+use callring_webhooks::RemoteApp;
+use callring_webhooks::audio::pcm::RATE;
 use callring_webhooks::speech::recogniser::Clip;
-use callring_webhooks::{RemoteApp, RemoteApps};
 
-use super::recording::{RecordingFile, saved_audio_path};
-use crate::engine::Engines;
+use super::recording::track_of;
+use crate::engine_files::upload::SavedAudio;
+use crate::spool::reader::{Copies, Format, Place};
+use crate::stream::Streams;
 
 const SECOND: usize = RATE as usize;
 /// The longest part. Longer audio is cut in its quietest window between [`CUT_FROM`] and
@@ -40,23 +39,42 @@ fn loudness(window: &[i16]) -> usize {
         / WINDOW
 }
 
-/// Returns the part that begins at this sample, and the start of the next.
-fn read_part(path: &Path, offset: u64) -> io::Result<(Vec<i16>, Option<u64>)> {
-    let mut file = File::open(path)?;
-    let mut pcmu = Vec::new();
-    file.seek(SeekFrom::Start(offset))?;
-    file.take(PART_MAX as u64 + 1).read_to_end(&mut pcmu)?;
+/// Where the audio of a job is.
+enum Audio {
+    Spooled(Copies, Format),
+    Saved(SavedAudio),
+}
 
-    let mut samples = Vec::from_iter(pcmu.into_iter().map(from_ulaw));
+impl Audio {
+    /// Returns the samples from this one on. They exceed [`PART_MAX`] unless the audio ends before.
+    async fn read(&self, offset: u64) -> Result<Vec<i16>, BoxError> {
+        let (copies, format) = match self {
+            Self::Spooled(copies, format) => (copies, *format),
+            Self::Saved(saved) => return Ok(saved.read(offset, PART_MAX + 1).await?),
+        };
+
+        let end = copies.slots().ok_or("no member has the recording")?.end;
+        let first = offset / StoredFrame::SAMPLES as u64;
+        let count = (PART_MAX / StoredFrame::SAMPLES + 1) as u64;
+        let audio = copies.mix(first..end.min(first + count), format);
+        let bytes = chunks::collect(audio.samples(), usize::MAX).await?;
+        let samples = bytes.as_chunks().0.iter().copied();
+        Ok(samples.map(i16::from_le_bytes).collect())
+    }
+}
+
+/// Returns the first part of the samples that begin at `offset`, and the start of the next. That is
+/// at the start of a frame.
+fn cut_part(mut samples: Vec<i16>, offset: u64) -> (Vec<i16>, Option<u64>) {
     if samples.len() <= PART_MAX {
-        return Ok((samples, None));
+        return (samples, None);
     }
 
     let starts = (CUT_FROM..CUT_UNTIL).step_by(WINDOW);
     let quietest = starts.min_by_key(|start| loudness(&samples[*start..][..WINDOW]));
     let length = quietest.unwrap_or(CUT_FROM) + WINDOW / 2;
     samples.truncate(length);
-    Ok((samples, Some(offset + length as u64)))
+    (samples, Some(offset + length as u64))
 }
 
 /// Transcribes the job's next part. An error that it returns is already in the node's service
@@ -65,20 +83,16 @@ async fn transcribe_part(
     app: &RemoteApp,
     call: CallId,
     job: TranscriptionJob,
-    path: Arc<Path>,
+    audio: &Audio,
 ) -> Result<TranscribedPart, String> {
-    let read = move || {
-        let part = read_part(&path, job.offset.unwrap_or_default());
-        part.map_err(|error| format!("cannot read {}: {error}", path.display()))
-    };
-
+    let offset = job.offset.unwrap_or_default();
     let read = if app.config.speech.has_recogniser() {
-        blocking(read).await
+        audio.read(offset).await.map_err(|error| error.to_string())
     } else {
         Err(NO_RECOGNISER.to_owned())
     };
     let report = |error: &String| app.errors.report(&app.speech_service(), Some(call), error);
-    let (samples, next_offset) = read.inspect_err(report)?;
+    let (samples, next_offset) = cut_part(read.inspect_err(report)?, offset);
 
     let mut part = TranscribedPart::default();
     part.next_offset = next_offset;
@@ -104,13 +118,10 @@ async fn transcribe_part(
 }
 
 /// Runs the task [`TRANSCRIBE`](callring_apps::speech::TRANSCRIBE).
-pub(crate) async fn run(
-    engines: Engines,
-    apps: Arc<RemoteApps>,
-    run: TaskRun,
-) -> Result<Vec<u8>, BoxError> {
+pub(crate) async fn run(streams: Arc<Streams>, run: TaskRun) -> Result<Vec<u8>, BoxError> {
     let job: TranscriptionJob = serde_json::from_slice(&run.task.payload)?;
-    let app = apps
+    let app = streams
+        .apps
         .app(&job.app)
         .ok_or("no such application on this node")?;
     let mut part = TranscribedPart::default();
@@ -118,18 +129,31 @@ pub(crate) async fn run(
         return Ok(serde_json::to_vec(&part)?);
     }
 
-    let (_, pcap) = RecordingFile::locate(&engines, &job.place)?;
-    let path = saved_audio_path(&pcap, run.key, job.number);
+    let audio = match Place::decode(&job.place).transpose()? {
+        Some(place) => {
+            let copies = place.find(&streams.spools, run.key, job.number).await;
+            let track = track_of(app, &job.name);
+            Audio::Spooled(copies, Format { channels: 1, track })
+        }
+        None => Audio::Saved(SavedAudio::locate(
+            &streams.engines,
+            &job.place,
+            run.key,
+            job.number,
+        )?),
+    };
 
-    if job.offset.is_some() {
-        match transcribe_part(app, run.key, job, path.into()).await {
+    match audio {
+        audio if job.offset.is_some() => match transcribe_part(app, run.key, job, &audio).await {
             Ok(transcribed) => part = transcribed,
             Err(error) => part.error = Some(error),
+        },
+        Audio::Spooled(copies, _) => copies.delete_all().await,
+        Audio::Saved(saved) => {
+            if let Err(error) = saved.delete().await {
+                tracing::warn!(key = %run.key, %error, "cannot delete a transcribed recording");
+            }
         }
-    } else if let Err(error) = spawn_blocking(move || fs::remove_file(path)).await?
-        && error.kind() != ErrorKind::NotFound
-    {
-        tracing::warn!(key = %run.key, %error, "cannot delete a transcribed recording");
     }
 
     Ok(serde_json::to_vec(&part)?)
@@ -141,15 +165,14 @@ mod tests {
 
     #[test]
     fn long_audio_is_cut_in_a_pause_and_loses_no_sample() {
-        let path = std::env::temp_dir().join(format!("callring-parts-{}", std::process::id()));
-        let (mut pcmu, pause) = (vec![0x90; 200 * SECOND], 113 * SECOND..114 * SECOND);
-        pcmu[pause.clone()].fill(0xff);
-        fs::write(&path, &pcmu).unwrap();
+        let (mut samples, pause) = (vec![9_000; 200 * SECOND], 113 * SECOND..114 * SECOND);
+        samples[pause.clone()].fill(0);
 
-        let (first, next) = read_part(&path, 0).unwrap();
-        let (second, end) = read_part(&path, next.unwrap()).unwrap();
-        fs::remove_file(path).unwrap();
+        let (first, next) = cut_part(samples.clone(), 0);
+        let next = next.unwrap();
+        let (second, end) = cut_part(samples[next as usize..].to_vec(), next);
         assert!(pause.contains(&first.len()));
-        assert_eq!((first.len() + second.len(), end), (pcmu.len(), None));
+        assert_eq!(first.len() % StoredFrame::SAMPLES, 0);
+        assert_eq!((first.len() + second.len(), end), (samples.len(), None));
     }
 }

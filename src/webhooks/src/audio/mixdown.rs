@@ -1,8 +1,8 @@
 //! Mixes the files of a recording into samples, a few seconds at a time.
 //!
-//! A recording can last hours, so it is never held in memory. [`Mixdown`] produces it in blocks,
-//! and does so twice: once to measure it, because a WAV header needs the length, and once to read
-//! it.
+//! A recording can last hours, so it is never held in memory. [`Mixdown`] produces it in blocks.
+//! A pcap file is mixed twice: once to measure it, because a WAV header needs the length, and once
+//! to read it.
 //!
 //! The pcap file of a media engine has several RTP streams with unrelated timestamps. [`PcapMixer`]
 //! anchors each stream at the arrival time of its first packet, places later packets by their
@@ -17,13 +17,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use callring_runtime::http::chunks::{self, Chunks};
-use futures_util::StreamExt as _;
+use futures_util::stream::BoxStream;
+use futures_util::{StreamExt as _, TryStreamExt as _};
 
 use super::pcap::{AudioPacket, PacketKind, PcapReader, Selection};
 use super::pcm::{self, RATE};
 
-/// Four hours. Later audio is dropped.
-pub const SAMPLES_MAX: usize = 4 * 3_600 * RATE as usize;
+/// Four hours. Later audio of a pcap file is dropped.
+const SAMPLES_MAX: usize = 4 * 3_600 * RATE as usize;
 /// A stream whose RTP timestamps deviate this far from the arrival times is resynchronised.
 const DRIFT_MAX: u64 = RATE as u64;
 /// Replaces [`DRIFT_MAX`] for prompts, whose timestamps need not advance between one and the next.
@@ -31,17 +32,24 @@ const PROMPT_DRIFT_MAX: u64 = RATE as u64 / 10;
 /// No later packet has samples this far before those of an earlier one.
 const REORDERING_MAX: usize = 3 * DRIFT_MAX as usize;
 /// The samples of each channel in one block.
-pub const BLOCK: usize = 2 * RATE as usize;
+const BLOCK: usize = 2 * RATE as usize;
 
 /// The consecutive parts of some audio. The samples of two channels alternate.
-pub type Blocks = Box<dyn Iterator<Item = io::Result<Vec<i16>>> + Send>;
+type Blocks = Box<dyn Iterator<Item = io::Result<Vec<i16>>> + Send>;
+/// Like [`Blocks`], for a source that does not block.
+type BlockStream = BoxStream<'static, io::Result<Vec<i16>>>;
 
-/// The audio of a recording. It is mixed once to measure it, and again when it is read.
+/// The audio of a recording. It is mixed each time that it is read.
 pub struct Mixdown {
     pub channels: u8,
     /// The size of its samples.
     pub bytes: u64,
-    blocks: Box<dyn Fn() -> Blocks + Send + Sync>,
+    /// Returns its samples in little endian, in chunks that have whole blocks.
+    encoded: Box<dyn Fn() -> Chunks + Send + Sync>,
+}
+
+fn encode(samples: Vec<i16>) -> Bytes {
+    samples.into_iter().flat_map(i16::to_le_bytes).collect()
 }
 
 /// Returns this many samples of silence.
@@ -52,7 +60,7 @@ fn silence(count: usize) -> impl Iterator<Item = io::Result<Vec<i16>>> {
 
 impl Mixdown {
     /// Measures the audio that each call of `blocks` returns from its start. This blocks.
-    pub fn new(channels: u8, blocks: Box<dyn Fn() -> Blocks + Send + Sync>) -> io::Result<Self> {
+    fn new(channels: u8, blocks: Box<dyn Fn() -> Blocks + Send + Sync>) -> io::Result<Self> {
         let count: usize = blocks()
             .map(|block| block.map(|samples| samples.len()))
             .sum::<io::Result<_>>()?;
@@ -60,8 +68,23 @@ impl Mixdown {
         Ok(Self {
             channels,
             bytes: 2 * count.min(SAMPLES_MAX * usize::from(channels)) as u64,
-            blocks,
+            encoded: Box::new(move || {
+                chunks::of_blocking(Box::new(blocks().map(|block| block.map(encode))))
+            }),
         })
+    }
+
+    /// Returns the audio that each call of `blocks` produces, with this many samples per channel.
+    pub fn of_stream(
+        channels: u8,
+        samples: u64,
+        blocks: Box<dyn Fn() -> BlockStream + Send + Sync>,
+    ) -> Self {
+        Self {
+            channels,
+            bytes: 2 * samples * u64::from(channels),
+            encoded: Box::new(move || blocks().map_ok(encode).boxed()),
+        }
     }
 
     /// Mixes the selected audio of an engine's consecutive files, with silence for the pauses
@@ -100,26 +123,24 @@ impl Mixdown {
 
     /// Returns exactly `bytes` of samples in little endian, although a file may have grown.
     pub fn samples(&self) -> Chunks {
-        let encode = |samples: Vec<i16>| {
-            Bytes::from(Vec::from_iter(
-                samples.into_iter().flat_map(i16::to_le_bytes),
-            ))
+        chunks::section((self.encoded)(), 0, self.bytes)
+    }
+
+    /// Returns the sum of its channels in PCMU.
+    pub fn mono_pcmu(&self) -> Chunks {
+        let frame_bytes = 2 * usize::from(self.channels);
+        let to_pcmu = |frame: &[u8]| {
+            let samples = frame.as_chunks().0.iter().copied().map(i16::from_le_bytes);
+            pcm::to_ulaw(samples.fold(0, i16::saturating_add))
         };
-        let encoded = (self.blocks)().map(move |block| block.map(encode));
-        chunks::section(chunks::of_blocking(Box::new(encoded)), 0, self.bytes)
+        let convert = move |chunk: Bytes| chunk.chunks(frame_bytes).map(to_pcmu).collect();
+        self.samples().map_ok(convert).boxed()
     }
 
-    /// Returns the sum of its channels in PCMU. Reading it blocks.
-    pub fn mono_pcmu(&self) -> impl Iterator<Item = io::Result<Vec<u8>>> + use<> {
-        let channels = usize::from(self.channels);
-        let encode = |both: &[i16]| pcm::to_ulaw(both.iter().copied().fold(0, i16::saturating_add));
-        (self.blocks)().map(move |block| Ok(block?.chunks(channels).map(encode).collect()))
-    }
-
-    /// Returns the whole WAV file.
-    pub async fn wav(&self) -> io::Result<Bytes> {
+    /// Returns the WAV file.
+    pub fn wav(&self) -> Chunks {
         let header = chunks::of(pcm::wav_header(self.bytes, self.channels));
-        chunks::collect(header.chain(self.samples()).boxed(), usize::MAX).await
+        header.chain(self.samples()).boxed()
     }
 }
 

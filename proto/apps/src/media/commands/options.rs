@@ -13,6 +13,12 @@ pub const LOAD_PROMPT: &str = "media-load";
 /// application's name and the stream's URLs, and returns a `Result<(), String>`, both in postcard.
 pub const CONNECT_BOT: &str = "media-connect";
 
+/// The line in a [`StreamSignal`](super::StreamSignal) that concerns the members which record the
+/// call. No leg has it.
+pub const RECORDER_LINE: LineId = 0;
+/// The longest recording, in ms: 24 hours.
+pub const RECORDING_MAX_MS: u64 = 86_400_000;
+
 /// The application's name, and the prompts.
 pub type PromptLoad = (String, Vec<String>);
 
@@ -90,6 +96,36 @@ pub struct StepOptions {
     pub is_recorded: bool,
     /// For `Stream`: set if its host recognises speech, in place of connecting to a bot.
     pub speech: Option<SpeechOptions>,
+    /// For `Record`: all recordings that members are to spool. It is `None` for a call that goes on
+    /// with the files of its engine.
+    pub recordings: Option<Vec<SpooledRecording>>,
+}
+
+/// A recording that members receive from the engine and write to their spools.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SpooledRecording {
+    /// Identifies it within its call.
+    pub number: u32,
+    /// The line that it records. `None` selects all lines.
+    pub line: Option<LineId>,
+    /// Whether it includes prompts.
+    pub has_prompts: bool,
+    /// Whether it is paused.
+    pub activity: RecordingActivity,
+    /// Its length so far, at which a member that does not have it yet continues it.
+    pub length_ms: u64,
+}
+
+/// What becomes of the audio that arrives for a recording.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RecordingActivity {
+    /// It is recorded.
+    #[default]
+    Running,
+    /// Silence is recorded in its place.
+    Paused,
+    /// It is left out, and the recording does not grow.
+    Skipping,
 }
 
 /// How a stream is connected to a line.
@@ -162,6 +198,9 @@ pub struct StreamReport {
     /// The progress of its recognition.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub speech: Option<SpeechStage>,
+    /// For `Record`: the place of the recordings, if members spool them. No host sends this.
+    #[serde(skip)]
+    pub spool_place: Option<String>,
 }
 
 /// Selects what one leg sends and receives.
@@ -198,4 +237,6 @@ pub struct RecordingSource {
     pub trailing_pause_ms: u64,
     /// Whether the upload also saves its audio for a transcription.
     pub is_transcribed: bool,
+    /// The length of a spooled recording, by the call's clock.
+    pub length_ms: u64,
 }

@@ -9,8 +9,8 @@ use callring_apps::conference::{
     Exit, JoinError, LEAVE_ROOM, Participant, RoomReport, Rooms, Seat,
 };
 use callring_apps::media_commands::{
-    DELIVER_RECORDING, LineId, MEDIA_STEP, MediaEvent, MediaRequest, MediaStep, StepResult,
-    StreamPhase, StreamReport, StreamSignal, StreamSpec, StreamStatus,
+    DELIVER_RECORDING, LineId, MEDIA_STEP, MediaEvent, MediaRequest, MediaStep, SpooledRecording,
+    StepResult, StreamPhase, StreamReport, StreamSignal, StreamSpec, StreamStatus,
 };
 use callring_apps::remote::task_payloads::{
     DELIVER_EVENT, DeliveryOutcome, DeliveryResult, EventDelivery, REFRESH_EVENT,
@@ -128,6 +128,9 @@ pub(super) struct AppFixture {
     pub(super) host: Host,
     /// What the host reports with each status.
     pub(super) report: StreamReport,
+    /// If set, members spool the recordings, and it has those of the latest `Record` step.
+    /// Otherwise the engine writes files, as it does while a member runs release 0.1.
+    pub(super) spooled: Option<Vec<SpooledRecording>>,
     steps: Vec<String>,
     /// Every delivered event, for validation against the schema.
     pub(super) events: Vec<Value>,
@@ -171,6 +174,7 @@ impl AppFixture {
             silent_ms: None,
             host: Host::default(),
             report: StreamReport::default(),
+            spooled: None,
             steps: Vec::new(),
             events: Vec::new(),
             cseq: 1,
@@ -282,6 +286,10 @@ impl AppFixture {
                 });
             }
             let mut report = self.report.clone();
+            if let Some((spooled, wanted)) = self.spooled.as_mut().zip(options.recordings) {
+                *spooled = wanted;
+                report.spool_place = Some("spool".to_owned());
+            }
             report.room = self.host.report.take();
             report.speech = self.host.speech.clone().map(|(_, stage)| stage);
             sent += &self.finish_with(&run, response.encode(report));

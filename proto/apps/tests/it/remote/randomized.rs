@@ -89,6 +89,7 @@ fn random_commands_keep_the_invariants() {
         let dial = |name| json!({"dial": {"to": format!("sip:{CALLEE}"), "as": name}});
         let first = json!([{"answer": {}}, {"timer": {"stay": 500}}, dial("a"), dial("b")]);
         let mut app = AppFixture::up(settings, first);
+        app.spooled = (seed % 2 == 0).then(Vec::new);
         (0..150).for_each(|_| random_step(&mut app, rng));
         app.is_slow = false;
         app.shard.signal(r#"{"hangup":{}}"#);
@@ -121,6 +122,7 @@ fn random_commands_keep_the_invariants() {
             app.finish(&run, &0);
         }
         assert!(is_complete, "seed {seed}");
+        assert_eq!(app.spooled.take().unwrap_or_default(), [], "seed {seed}");
         app.shard.is_empty();
     }
     assert!(joins > 20, "{joins}");

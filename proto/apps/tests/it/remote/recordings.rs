@@ -1,4 +1,5 @@
-//! A recording stops on silence, and exactly one of its parts is marked as the last.
+//! A recording in an engine's files stops on silence, and exactly one of its parts is marked as the
+//! last.
 
 use callring_apps::media_commands::{DELIVER_RECORDING, MediaEvent, RecordingDelivery};
 use callring_proto::app::Method::Invite;
@@ -8,7 +9,7 @@ use serde_json::{Value, json};
 use super::fixture::{AppFixture, settings};
 
 fn recording() -> AppFixture {
-    let commands = json!([{"record": {"name": "message", "silence_s": 3}}]);
+    let commands = json!([{"record": {"name": "message", "scope": "call", "silence_s": 3}}]);
     let mut app = AppFixture::up(settings(true), commands);
     assert_eq!(app.steps(), "Answer(1) Record(2)");
     app

@@ -8,11 +8,12 @@ use callring_proto::base::extension::{Extensions, Suffix, Tag};
 use serde::{Deserialize, Serialize};
 
 use crate::engine::EngineId;
+use crate::engine_files::pcap::RecordingFile;
 use crate::line::hop::Hops;
 use crate::line::line_table::{LineState, LineTable, StreamEnd};
+use crate::stream::recorder_steps::StoredRecorders;
 use crate::stream::steps::StoredStreams;
 use crate::task::memo::Memo;
-use crate::task::recording::RecordingFile;
 
 /// The extension field with [`RecordingFile::lines`].
 const RECORDED_LINES: Tag = 1;
@@ -24,6 +25,10 @@ const ATTACHMENTS: Tag = 3;
 const PROMPT_COPIES: Tag = 4;
 /// The extension field with [`RecordingFile::side_streams`].
 const SIDE_STREAMS: Tag = 5;
+/// The extension field with [`Memo::recorders`].
+const RECORDERS: Tag = 6;
+/// The extension field with [`LineTable::recorder_taps`].
+const RECORDER_TAPS: Tag = 7;
 
 impl Memo {
     /// Decodes the memo of this or an earlier release. A call's first step has no bytes.
@@ -37,6 +42,7 @@ impl Memo {
         let fields = suffix.finish()?;
 
         let segmented_lines = fields.get(SEGMENTED_LINES)?.unwrap_or_default();
+        let recorders: StoredRecorders = fields.get(RECORDERS)?.unwrap_or_default();
         let table = LineTable {
             lines: base.lines,
             is_alaw: base.is_alaw,
@@ -45,6 +51,8 @@ impl Memo {
             streams: section.stream_ends,
             attachments: fields.get(ATTACHMENTS)?.unwrap_or_default(),
             prompt_copies: fields.get(PROMPT_COPIES)?.unwrap_or_default(),
+            recorder_taps: fields.get(RECORDER_TAPS)?.unwrap_or_default(),
+            tap_plan: recorders.tap_plan(),
             is_recording: base.recording.is_some(),
             // These two fields are valid for only one step, and are not stored.
             digit_source: None,
@@ -64,6 +72,7 @@ impl Memo {
         Ok(Self {
             engine: base.engine,
             table,
+            recorders,
             recording,
             full_engines: section.full_engines,
             digit_sequences: section.digit_sequences,
@@ -115,6 +124,12 @@ impl Memo {
         }
         if !self.segmented_lines.is_empty() {
             fields.set(SEGMENTED_LINES, &self.segmented_lines);
+        }
+        if !self.recorders.is_empty() {
+            fields.set(RECORDERS, &self.recorders);
+        }
+        if !self.table.recorder_taps.is_empty() {
+            fields.set(RECORDER_TAPS, &self.table.recorder_taps);
         }
         fields
     }

@@ -1,0 +1,212 @@
+"""Members record calls and rooms without a shared directory (docs/media.md)."""
+
+import asyncio
+from functools import partial
+from pathlib import Path
+
+from conferences import AGENT, CALLER, COACH, EXPERT, NOTICE, event, events, host_of, receives
+from hosts import HERE, run, spooled, until
+from leg_audio import CARD, Centre, room, seconds_of, speak
+from streams import SPEECH
+from studio import hum
+
+
+async def says(call, hz, frames=50):
+    """Sends this tone in so many frames, and then the previous one again."""
+    before, call.hz, end = call.hz, hz, call.sent + frames
+    await until(f"{hz} Hz is sent", lambda: call.sent >= end, every=0.005)
+    call.hz = before
+
+
+def recorders(site, prefix="call-"):
+    """Returns the running nodes that have a copy in their spools."""
+    return [node for node in site.living() if spooled(f"{prefix}*", node.name)]
+
+
+async def is_replicated(site):
+    for node in site.living():
+        await until("all calls have replicas", partial(node.command, "safe-to-stop"))
+
+
+async def restart(site, node):
+    run(f"ip link set {node.name} up")
+    node.start()
+    await site.meet()
+
+
+async def is_cleaned_up(centre, uploads):
+    await until("the spools are empty", lambda: not spooled())
+    assert len(centre.app.recordings) == uploads
+    await centre.studio.empty()
+
+
+async def bridge(site):
+    """A bridge loses no frame when each node in turn is killed or unplugged, and stays one file
+    when its engine fails."""
+    centre = await Centre().open(site)
+    studio = centre.studio
+    desk = await studio.phone((HERE, 5070), hz=AGENT, events=97)
+    dial = {"dial": {"to": f"sip:desk@{HERE}:5070", "join": "caller"}}
+    caller = await centre.call(CALLER, {"record": {"channels": 2}}, dial)
+    agent = await desk.call_for("desk")
+    await receives(caller, AGENT)
+    await until("two members record", lambda: len(recorders(site)) == 2)
+    assert site.metric("app_streams") == 0
+
+    tones = EXPERT, COACH, NOTICE
+    for node, hz in zip(site.nodes, tones, strict=True):
+        await is_replicated(site)
+        speaking = asyncio.create_task(says(caller, hz, 150))
+        await receives(agent, hz)
+        if hz == COACH:
+            run(f"ip link set {node.name} down")
+        studio.kill(node)
+        await speaking
+        await until("both survivors record", partial(are_growing, site.living()))
+        await restart(site, node)
+
+    invites = caller.count("INVITE"), agent.count("INVITE")
+    studio.busy().kill()
+    for call, before in zip((caller, agent), invites, strict=True):
+        await call.hears("INVITE", times=before + 1)
+    await receives(caller, AGENT)
+    await says(agent, SPEECH)
+    await caller.end()
+
+    ((_, samples),) = await centre.uploads(1)
+    left, right = samples[::2], samples[1::2]
+    found = {hz: seconds_of(left, hz) for hz in tones}
+    assert all(2.94 <= seconds <= 3.3 for seconds in found.values()), found
+    assert seconds_of(right, SPEECH) >= 0.94 and not seconds_of(left, SPEECH)
+    await is_cleaned_up(centre, 1)
+
+
+async def are_growing(nodes):
+    """Returns whether the spool of each of these nodes grows with a call's audio."""
+
+    def sizes():
+        return [sum(file.stat().st_size for file in spooled("call-*", node.name)) for node in nodes]
+
+    before = sizes()
+    await asyncio.sleep(1.5)
+    return all(now > earlier for now, earlier in zip(sizes(), before, strict=True))
+
+
+async def bot_and_room(site):
+    """A bot's call and a room are one file each, although the room's host stays away."""
+    centre = await Centre().open(site)
+    talker = await centre.call(NOTICE, {"record": {}}, {"stream": {"url": centre.bot.url}})
+    await centre.bot.receives("start")
+    await until("the call is recorded", partial(has_on_disk, hum(0, NOTICE)))
+    speak(centre.bot, SPEECH, 1)
+    await talker.gets(SPEECH)
+    caller = await centre.call(CALLER, room(record=True))
+    agent = await centre.call(AGENT, room())
+    await receives(agent, CALLER)
+    await asyncio.gather(says(caller, EXPERT), says(talker, EXPERT))
+    await says(caller, CALLER, 25)
+
+    host = await host_of(site, 2)
+    await until("two members have the room", lambda: len(recorders(site, "room-")) == 2)
+    await is_replicated(site)
+    run(f"ip link set {host.name} down")
+    centre.studio.kill(host)
+    await says(talker, COACH)
+    await until("the room has moved", partial(has_moved, site, host))
+    await receives(agent, CALLER)
+    await says(caller, COACH)
+    await says(caller, CALLER, 25)
+    for call in (talker, caller, agent):
+        await call.end()
+
+    uploads = dict(await centre.uploads(2))
+    for name, tones in (("call", (EXPERT, COACH, SPEECH)), ("sales", (EXPERT, COACH))):
+        found = {hz: seconds_of(uploads[name], hz) for hz in tones}
+        assert all(seconds > 0.8 for seconds in found.values()), (name, found)
+    await restart(site, host)
+    await is_cleaned_up(centre, 2)
+
+
+async def has_moved(site, host):
+    rooms = await site.living()[-1].rows("conferences") or []
+    return [row["member"] for row in rooms] not in ([], [host.name])
+
+
+def has_on_disk(payload):
+    return any(payload[40:120] in file.read_bytes() for file in spooled())
+
+
+async def privacy(site):
+    """Paused and secret audio is in no spool. A restart of all nodes resumes the upload."""
+    centre = await Centre().open(site)
+    caller = await centre.call(CALLER, {"record": {}})
+    do = partial(centre.do, f"u{CALLER}")
+
+    async def is_written(hz):
+        caller.hz = hz
+        await until(f"{hz} Hz is in a spool", lambda: has_on_disk(hum(0, hz)))
+
+    async def executes(*commands):
+        """The prompt follows the commands, so they are in effect once it is received."""
+        await do(*commands, {"play": "notice.wav"})
+        await caller.gets(NOTICE)
+        await do({"stop": {"what": "play"}})
+        await receives(caller)
+
+    await is_written(CALLER)
+    for start, end, hz in (
+        ({"pause_recording": {}}, {"resume_recording": {}}, EXPERT),
+        ({"collect": {"secret": True, "first_s": 3600}}, {"stop": {"what": "collect"}}, COACH),
+    ):
+        await executes(start)
+        await says(caller, CARD)
+        await says(caller, CALLER, 10)
+        await do(end)
+        await is_written(hz)
+    assert not has_on_disk(hum(0, CARD))
+
+    centre.app.is_away = True
+    await caller.end()
+    await until(
+        "the upload fails", lambda: site.metric('service_errors_total{service="recording"}')
+    )
+    for node in site.nodes:
+        await is_replicated(site)
+        await node.leave()
+        await restart(site, node)
+    centre.app.is_away = False
+
+    ((_, samples),) = await centre.uploads(1)
+    found = [hz for hz in (CALLER, EXPERT, COACH, CARD) if seconds_of(samples, hz) > 0.1]
+    assert found == [CALLER, EXPERT, COACH], found
+    await is_cleaned_up(centre, 1)
+
+
+async def full_disk(site):
+    """A full spool ends the recording with an event and a warning, and the call goes on."""
+    for name in ("n1", "n2", "n3"):
+        spool = Path(f"callring-recordings-0-{name}")
+        run(f"mkdir {spool}; mount -t tmpfs -o size=128k,mode=700 tmpfs {spool}")
+    centre = await Centre().open(site)
+    caller = await centre.call(CALLER, {"record": {}})
+
+    assert (await event(centre.app, f"u{CALLER}", "recorded"))["why"] == "failed"
+    node = site.nodes[0]
+    status = run(" ".join(node.on_host) + f" {site.binary} status || true")
+    assert "half of the disk" in " ".join(status.split()), status
+    await centre.do(f"u{CALLER}", {"play": "notice.wav"})
+    await caller.gets(NOTICE)
+
+    ((_, samples),) = await centre.uploads(1)
+    assert seconds_of(samples, CALLER) > 3
+    assert len(events(centre.app, f"u{CALLER}", "recorded")) == 1
+    await caller.end()
+    await is_cleaned_up(centre, 1)
+
+
+SCENES = {
+    "recording-bridge": bridge,
+    "recording-bot-and-room": bot_and_room,
+    "recording-privacy": privacy,
+    "recording-full-disk": full_disk,
+}

@@ -1,0 +1,124 @@
+//! A recording that members spool keeps its number, and is uploaded once, whatever happens to it.
+
+use callring_apps::media_commands::RecordingActivity::{Paused, Running};
+use callring_apps::media_commands::{
+    DELIVER_RECORDING, MediaEvent, RECORDER_LINE, RecordingActivity, RecordingDelivery,
+};
+use callring_proto::app::Method::Invite;
+use callring_proto::app::{EndedBy, Reason};
+use callring_testkit::{CALLER, OFFER};
+use serde_json::{Value, json};
+
+use super::fixture::{AppFixture, settings};
+
+fn answered(commands: Value) -> AppFixture {
+    let mut app = AppFixture::with_cdrs(settings(true));
+    app.spooled = Some(Vec::new());
+    app.shard.caller("INVITE", 1, "", OFFER);
+    app.on("incoming", commands);
+    app.shard.caller("ACK", 1, "", "");
+    app.run_engine();
+    app
+}
+
+/// Returns the number and the activity of each recording in the latest `Record` step.
+fn spooled(app: &AppFixture) -> Vec<(u32, RecordingActivity)> {
+    let recordings = app.spooled.iter().flatten();
+    Vec::from_iter(recordings.map(|recording| (recording.number, recording.activity)))
+}
+
+/// Accepts the uploads. Returns each one's name, number and length in seconds.
+fn uploads(app: &mut AppFixture) -> Vec<(String, u32, u64)> {
+    let mut uploads = Vec::new();
+    while let Some(run) = app.take(DELIVER_RECORDING) {
+        let (upload, source) = RecordingDelivery::decode_with_source(&run.task.payload).unwrap();
+        assert!(upload.is_last && upload.place == "spool");
+        uploads.push((upload.name, upload.number, source.length_ms / 1_000));
+        app.finish(&run, &0);
+    }
+    uploads
+}
+
+#[test]
+fn recording_is_one_upload_after_moves_and_pauses() {
+    let mut app = answered(json!([{"record": {}}]));
+    let [(number, Running)] = spooled(&app)[..] else {
+        panic!("the recording has not started");
+    };
+
+    for _ in 0..10 {
+        app.command(json!([{"pause_recording": {}}]));
+        app.engines.live += 1;
+        app.media_event(&MediaEvent::Lost {});
+        app.ua_responds(CALLER, &Invite, 200, OFFER);
+        assert_eq!(spooled(&app), [(number, Paused)]);
+
+        app.pass_ms(1_000);
+        app.command(json!([{"resume_recording": {}}]));
+        assert_eq!(spooled(&app), [(number, Running)]);
+    }
+    assert!(!app.steps().contains("Recorded"));
+    assert_eq!(uploads(&mut app), []);
+
+    app.bye();
+    assert_eq!(spooled(&app), []);
+    assert_eq!(uploads(&mut app), [("call".to_owned(), number, 10)]);
+}
+
+#[test]
+fn recording_has_its_own_leg_and_outlasts_an_hour_by_default() {
+    let mut app = answered(json!([{"record": {}}]));
+    assert_eq!(app.spooled.as_ref().unwrap()[0].line, Some(1));
+
+    for _ in 0..400 {
+        // The session timer refreshes the call.
+        if app.pass_ms(10_000).contains("INVITE") {
+            app.ua_responds(CALLER, &Invite, 200, OFFER);
+        }
+    }
+    assert_eq!(app.event(), Value::Null);
+    assert_eq!(spooled(&app).len(), 1);
+}
+
+#[test]
+fn replaced_recording_is_uploaded_while_the_next_one_runs() {
+    let mut app = answered(json!([{"record": {}}]));
+    let [(first, _)] = spooled(&app)[..] else {
+        panic!("the recording has not started");
+    };
+
+    app.command(json!([{"record": {}}]));
+    assert_eq!(uploads(&mut app), [("call".to_owned(), first, 0)]);
+    assert!(matches!(spooled(&app)[..], [(next, Running)] if next != first));
+}
+
+#[test]
+fn lost_recorder_is_replaced_at_the_current_length() {
+    let mut app = answered(json!([{"record": {}}]));
+    app.pass_ms(3_000);
+    app.signal_change(RECORDER_LINE, 7);
+    assert_eq!(app.spooled.as_ref().unwrap()[0].length_ms / 1_000, 3);
+}
+
+#[test]
+fn recording_is_uploaded_if_the_call_ends_without_an_engine() {
+    let mut app = answered(json!([{"record": {}}]));
+    app.engines.live = 0;
+    app.media_event(&MediaEvent::Lost {});
+    app.bye();
+    app.pass(1);
+    assert_eq!(uploads(&mut app).len(), 1);
+}
+
+#[test]
+fn cdr_does_not_wait_for_an_upload() {
+    let mut app = answered(json!([{"record": {}}]));
+    app.bye();
+    let upload = app.take(DELIVER_RECORDING);
+    for event in ["recorded", "left", "over"] {
+        app.expect_event(event);
+    }
+
+    assert!(upload.is_some());
+    assert_eq!(app.shard.cdr().outcome, Reason::Hangup.by(EndedBy::Caller));
+}
