@@ -16,6 +16,7 @@ from conferences import conferences
 from load import Callers, Crowd, Outcome, measure
 from machine import Broken, Machine, cpu, memory, wait_for
 from pbx import pbx
+from recordings import recordings
 from servers import ROOT, Nodes, Server
 from speech import speech
 from stores import stores
@@ -249,5 +250,6 @@ DOCUMENTED = (
     *(stores, streams, speech, conferences, twiml, pbx),
 )
 PARTS: dict[str, Callable[[bool], Figures]] = {
-    part.__name__: part for part in (*DOCUMENTED, baselines, routes, streams_soak, turns)
+    part.__name__: part
+    for part in (*DOCUMENTED, baselines, recordings, routes, streams_soak, turns)
 }

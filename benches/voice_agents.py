@@ -19,15 +19,23 @@ def raise_file_limit() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
-def start_node(machine: Machine, settings: str) -> list[subprocess.Popen[str]]:
-    """Starts the engine, and a node whose application has these settings."""
-    sip, media = map(machine.host, (1, 100))
+def start_engine(machine: Machine) -> subprocess.Popen[str]:
+    media = machine.host(100)
     raise_file_limit()
     options = "--config-file=none -f -E -L 4 --table=-1 --num-threads=1 -m 20000 -M 29999".split()
     ports = "-i", media, "-n", f"{media}:2223", "-N", f"{media}:2224"
     # With the batch policy, the engine does not preempt the sender of each packet.
-    engine = machine.start("engine", "chrt", "--batch", 0, "rtpengine", *options, *ports)
+    engine: subprocess.Popen[str] = machine.start(
+        "engine", "chrt", "--batch", 0, "rtpengine", *options, *ports
+    )
     wait_for("rtpengine listens", lambda: bound(media, 2223), program=engine)
+    return engine
+
+
+def start_node(machine: Machine, settings: str) -> list[subprocess.Popen[str]]:
+    """Starts the engine, and a node whose application has these settings."""
+    sip, media = map(machine.host, (1, 100))
+    engine = start_engine(machine)
     config = machine.folder / "node.toml"
     config.write_text(f"""
         admin.listen = "{sip}:8060"
