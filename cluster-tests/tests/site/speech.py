@@ -385,12 +385,16 @@ async def transcription(site):
     await recogniser.receives(leave_message(call))
     await until("the call has a replica", partial(site.holder.command, "safe-to-stop"))
     before = len(recogniser.requests())
-    ivr.studio.kill(site.holder)
+    owner = site.holder
+    ivr.studio.kill(owner)
     await until("the successor repeats the request", lambda: recogniser.requests()[before:])
     recogniser.behave(None)
     await is_transcribed(call.user)
 
     assert len(app.recordings) == 2
+    # The owner may have a copy, which is deleted when it returns.
+    owner.start()
+    await site.meet()
     await until("no file is left", lambda: not spooled())
     logs = "".join(written(node.name) for node in site.nodes)
     assert "TRACE" in logs and not [word for word in private if word in logs]
