@@ -3,6 +3,10 @@
 //! Replication and claims are atomic here, because the main model covers them. Time advances in
 //! periods, each longer than the lifetime of a tombstone. A store that is frozen ignores writes
 //! until its node restarts, which stands both for a failed store and for a restored backup.
+//!
+//! It also stands for a slow store, whose node has stopped waiting for it (rule 31h). That store
+//! applies its writes in order, and is read only after a crash. It then has the same contents as
+//! one that froze at its last completed write, and a store can freeze in any state.
 
 use std::collections::{HashSet, VecDeque};
 
