@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 
 from hosts import HERE, VIRTUAL, certificate, configuration, run, secret, until
+from outages import Cluster, redis_server
 from studio import Studio, sound
 from twilio_app import ROOT, basic
 
@@ -265,4 +266,23 @@ async def dependency_fails(dependency, site):
     await established.end()
 
 
+async def redis_without_dns(site):
+    """While DNS fails, a node reconnects to Redis and still verifies its name."""
+    loop = asyncio.get_running_loop()
+    site.dns = lambda *_: loop.create_datagram_endpoint(NameServer, local_addr=(HERE, 53))
+    certificate("redis", HOST)
+    files = f"--tls-cert-file {Path.cwd()}/redis.pem --tls-key-file {Path.cwd()}/redis.key"
+    options = f"--port 0 --tls-port 6379 {files} --tls-auth-clients no --protected-mode no".split()
+    server = await redis_server("redis", *options)
+    await Cluster(site).begin(1, f'redis = "rediss://{HOST}"\nredis_ca = "redis.pem"')
+    (node,) = site.nodes
+
+    Path("dns.refusing").touch()
+    server.kill()
+    await until("the store fails", lambda: node.metric("store_failing"))
+    await redis_server("restarted", *options)
+    await until("the store works", lambda: not node.metric("store_failing"))
+
+
 SCENES = {f"dependency-{name}": partial(dependency_fails, name) for name in NAMES}
+SCENES["dependency-redis-dns"] = redis_without_dns

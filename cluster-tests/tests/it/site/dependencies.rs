@@ -7,4 +7,8 @@ scenarios! {
     "dependency-webhook" => failing_webhook_host_harms_only_its_users,
     "dependency-dns" => failing_dns_ends_no_call,
     "dependency-disk" => failing_or_slow_store_is_reported_and_holds_no_call,
+
+    mod redis {
+        "dependency-redis-dns" => reconnection_needs_no_dns,
+    }
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use callring_proto::base::limits::{DNS_CACHE_ENTRIES_MAX, DNS_STALE_MAX};
 use dns_lookup::{AddrInfoHints, LookupErrorKind, SockType, getaddrinfo};
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 #[cfg(feature = "server")]
 use crate::util::Stall;
@@ -29,15 +29,17 @@ const RECENT: Duration = Duration::from_mins(5);
 /// been unused for the second.
 #[cfg(feature = "server")]
 const REPORT_AFTER: Duration = Duration::from_secs(2);
-#[cfg(feature = "server")]
 const REPORT_FOR: Duration = Duration::from_mins(1);
+/// The pause after which a name is looked up again while the status lists it.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 const LIMITS: BulkheadLimits = BulkheadLimits {
     running: 64,
     waiting: 1_024,
     hangs_after: Duration::from_secs(5),
 };
 
-static CACHE: LazyLock<Arc<HostCache>> = LazyLock::new(|| HostCache::new(Box::new(ask_system)));
+static CACHE: LazyLock<Arc<HostCache>> =
+    LazyLock::new(|| HostCache::new(Box::new(ask_system), PROBE_INTERVAL));
 
 /// Returns the addresses of a host name or an IP address, with this port.
 ///
@@ -53,6 +55,40 @@ pub async fn lookup_host(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
         address.set_port(port);
     }
     Ok(addresses)
+}
+
+/// Starts [`lookup_host`] for a thread without a runtime, and returns the receiver of its result.
+#[cfg(feature = "redis")]
+pub(crate) fn start_lookup(
+    host: &str,
+    port: u16,
+) -> std::sync::mpsc::Receiver<io::Result<Vec<SocketAddr>>> {
+    // A lookup outlasts its caller, so the runtime must too.
+    static RUNTIME: LazyLock<io::Result<tokio::runtime::Runtime>> = LazyLock::new(|| {
+        let mut builder = tokio::runtime::Builder::new_multi_thread();
+        builder
+            .worker_threads(1)
+            .thread_name("dns")
+            .enable_time()
+            .build()
+    });
+
+    // The caller need not wait for the result, so errors of `send` are ignored.
+    let (sender, receiver) = std::sync::mpsc::channel();
+    if let Ok(address) = host.parse::<IpAddr>() {
+        drop(sender.send(Ok(vec![SocketAddr::new(address, port)])));
+        return receiver;
+    }
+
+    let host = host.to_owned();
+    match &*RUNTIME {
+        Ok(runtime) => {
+            let _context = runtime.enter();
+            spawn(async move { drop(sender.send(lookup_host(&host, port).await)) });
+        }
+        Err(error) => drop(sender.send(Err(io::Error::other(error)))),
+    }
+    receiver
 }
 
 /// Like [`lookup_host`], for `HOST:PORT`.
@@ -111,6 +147,7 @@ fn ask_system(host: &str) -> LookupResult {
 
 struct HostCache {
     resolver: Resolver,
+    probe_interval: Duration,
     threads: Bulkhead,
     hosts: Mutex<HashMap<String, Host>>,
 }
@@ -151,9 +188,10 @@ impl Lookup {
 }
 
 impl HostCache {
-    fn new(resolver: Resolver) -> Arc<Self> {
+    fn new(resolver: Resolver, probe_interval: Duration) -> Arc<Self> {
         Arc::new(Self {
             resolver,
+            probe_interval,
             threads: Bulkhead::new(LIMITS),
             hosts: Mutex::default(),
         })
@@ -220,8 +258,22 @@ impl HostCache {
             let result = cache.ask(&name).await;
             cache.record(&name, &result);
             sender.send_replace(Some(result));
+            cache.probe(&name, began).await;
         });
         (lookup, answer)
+    }
+
+    /// Repeats the unanswered lookup that `began` then, until it is answered, replaced or no longer
+    /// reported. The status thus shows the end of an outage even if the name is not used again.
+    async fn probe(self: &Arc<Self>, name: &str, began: Instant) {
+        let is_open = |host: &Host| host.lookup.began == began && host.unanswered_since.is_some();
+        let is_due = || locked(&self.hosts).get(name).is_some_and(is_open);
+        while began.elapsed() + self.probe_interval < REPORT_FOR && is_due() {
+            sleep(self.probe_interval).await;
+            if is_due() {
+                self.record(name, &self.ask(name).await);
+            }
+        }
     }
 
     async fn ask(self: &Arc<Self>, name: &str) -> LookupResult {
@@ -243,7 +295,7 @@ impl HostCache {
         };
 
         if let Err(LookupError::Unanswered(error)) = result {
-            if host.answer.is_some() && !host.lookup.follows_failure {
+            if host.answer.is_some() && !host.lookup.follows_failure && !host.lookup.has_ended() {
                 tracing::warn!(host = name, %error, "DNS fails; using the last known addresses");
             }
             return;
@@ -281,7 +333,24 @@ mod tests {
         let (sender, results) = channel();
         let results = Mutex::new(results);
         let resolver = move |_: &str| locked(&results).recv().unwrap_or_else(|_| failure());
-        (HostCache::new(Box::new(resolver)), sender)
+        (HostCache::new(Box::new(resolver), REPORT_FOR), sender)
+    }
+
+    #[tokio::test]
+    async fn end_of_an_outage_is_noticed_without_a_further_use() {
+        let results = Mutex::new(vec![answer(1), failure(), failure()]);
+        let resolver = move |_: &str| locked(&results).pop().unwrap();
+        let cache = HostCache::new(Box::new(resolver), Duration::from_millis(1));
+
+        cache.resolve("a").await.unwrap_err();
+        let has_recovered = async {
+            while locked(&cache.hosts)["a"].unanswered_since.is_some() {
+                sleep(Duration::from_millis(1)).await;
+            }
+        };
+        timeout_at(Instant::now() + REPORT_FOR, has_recovered)
+            .await
+            .unwrap();
     }
 
     fn answer(last: u8) -> LookupResult {

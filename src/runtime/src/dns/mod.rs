@@ -17,6 +17,8 @@ use std::time::Duration;
 
 use callring_proto::base::limits::DNS_QUERY_TIMEOUT;
 use callring_proto::sip::resolve::{Question, Reply};
+#[cfg(feature = "redis")]
+pub(crate) use host_cache::start_lookup;
 #[cfg(feature = "server")]
 pub use host_cache::unanswered_hosts;
 pub use host_cache::{lookup_host, lookup_host_and_port};

@@ -425,7 +425,7 @@ impl Client {
             return Ok(stream);
         }
 
-        let default = || self.inner.tls.get_or_init(|| tls_config(system_roots()?));
+        let default = || self.inner.tls.get_or_init(|| tls_config_for(None));
         let tls = settings.tls(url).map_or_else(|| default().as_ref(), Ok);
         let tls = TlsConnector::from(tls.map_err(connect_error)?.clone());
         let name = ServerName::try_from(url.origin.host.clone()).map_err(connect_error)?;
@@ -496,6 +496,11 @@ pub fn tls_config_trusting(ca_pem: &[u8]) -> Result<Arc<ClientConfig>, String> {
         return Err("contains no certificate that can be used as a CA".into());
     }
     tls_config(roots)
+}
+
+/// Returns TLS settings that trust the CAs in `ca_pem`, or else the system's.
+pub(crate) fn tls_config_for(ca_pem: Option<&[u8]>) -> Result<Arc<ClientConfig>, String> {
+    ca_pem.map_or_else(|| tls_config(system_roots()?), tls_config_trusting)
 }
 
 fn tls_config(roots: RootCertStore) -> Result<Arc<ClientConfig>, String> {

@@ -20,6 +20,8 @@ mod url;
 
 pub use self::client::Client;
 pub(crate) use self::client::system_roots;
+#[cfg(feature = "redis")]
+pub(crate) use self::client::tls_config_for;
 pub use self::error::HttpError;
 #[cfg(feature = "server")]
 pub use self::one_shot::{request, send};

@@ -17,6 +17,8 @@ pub mod preflight;
 mod recovery;
 #[cfg(feature = "redis")]
 mod redis;
+#[cfg(feature = "redis")]
+mod redis_connection;
 mod shard_link;
 mod writer;
 

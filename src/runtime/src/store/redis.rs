@@ -8,14 +8,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use percent_encoding::percent_decode_str;
-use redis::{
-    Client, Connection, ConnectionAddr, ErrorKind, IntoConnectionInfo as _, Pipeline,
-    RedisConnectionInfo, RedisError, TlsCertificates, Value,
-};
+use redis::{ErrorKind, Pipeline, RedisError, Value};
 
+use super::redis_connection::Connection;
 use super::{Archive, EXPIRY, Key, Store, WRITE_TIMEOUT};
+use crate::dns::start_lookup;
+use crate::http::tls_config_for;
 use crate::pki::{self, PkiError};
 use crate::util::pem;
 use crate::util::text_file::{PEM_MAX, read_bytes};
@@ -31,6 +32,8 @@ const LEGACY_MARKER: &str = "whole";
 const LATEST_WRITE_PREFIX: &str = "latest write number ";
 /// Commands per pipeline, so that a large write does not time out.
 const PIPELINE_MAX: usize = 2_000;
+/// The interval at which the names of the servers are looked up while a connection lasts.
+const LOOKUP_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The fields of a hash, and their values.
 type Fields = Vec<(Vec<u8>, Vec<u8>)>;
@@ -143,48 +146,13 @@ impl Server {
     }
 
     fn connect_as(&self, login: &Login, ca: Option<&[u8]>) -> Result<Connection, RedisError> {
-        let Login { user, password } = login;
-        let host = self.host.clone();
-        let port = self.port;
-        let address = if self.tls {
-            // The client uses the process's default provider. An error means that one is installed
-            // already.
-            let _ = rustls::crypto::ring::default_provider().install_default();
-            ConnectionAddr::TcpTls {
-                host,
-                port,
-                insecure: false,
-                tls_params: None,
-            }
-        } else {
-            ConnectionAddr::Tcp(host, port)
-        };
-
-        let mut settings = RedisConnectionInfo::default().set_skip_set_lib_name();
-        settings = settings.set_db(self.database.into());
-        if !user.is_empty() {
-            settings = settings.set_username(user);
+        let tls = self.tls.then(|| tls_config_for(ca)).transpose();
+        let tls = tls.map_err(io::Error::other)?;
+        let mut connection = Connection::open(&self.host, self.port, tls)?;
+        if !login.password.is_empty() {
+            connection.authenticate(&login.user, &login.password)?;
         }
-        if !password.is_empty() {
-            settings = settings.set_password(password);
-        }
-
-        let info = address.into_connection_info()?.set_redis_settings(settings);
-        let info = info.set_tcp_settings(redis::io::tcp::TcpSettings::default().set_nodelay(true));
-        let client = match ca {
-            Some(ca) if self.tls => {
-                let certificates = TlsCertificates {
-                    client_tls: None,
-                    root_cert: Some(ca.to_vec()),
-                };
-                Client::build_with_tls(info, certificates)?
-            }
-            _ => Client::open(info)?,
-        };
-
-        let connection = client.get_connection_with_timeout(WRITE_TIMEOUT)?;
-        connection.set_read_timeout(Some(WRITE_TIMEOUT))?;
-        connection.set_write_timeout(Some(WRITE_TIMEOUT))?;
+        connection.select(self.database)?;
         Ok(connection)
     }
 
@@ -228,6 +196,8 @@ pub struct Redis {
     latest_writes: BTreeSet<u64>,
     /// Whether the user may copy keys, once that is known.
     may_archive: Option<bool>,
+    /// When the names of the servers were last looked up in advance.
+    looked_up_at: Option<Instant>,
 }
 
 impl Redis {
@@ -247,6 +217,7 @@ impl Redis {
             connection: None,
             latest_writes: BTreeSet::new(),
             may_archive: None,
+            looked_up_at: None,
         })
     }
 
@@ -427,8 +398,25 @@ impl Redis {
             .query(&mut connection)
             .map_err(|error| server.error("Redis", &error))?;
 
+        self.refresh_addresses(&server);
         self.connection = Some((server, connection));
         Ok(reply)
+    }
+
+    /// Keeps the addresses of the Sentinels and of the `current` server in the cache of host names,
+    /// so that the next connection does not depend on DNS.
+    fn refresh_addresses(&mut self, current: &Server) {
+        if self
+            .looked_up_at
+            .is_some_and(|at| at.elapsed() < LOOKUP_INTERVAL)
+        {
+            return;
+        }
+
+        self.looked_up_at = Some(Instant::now());
+        for server in self.sentinels.iter().chain([current]) {
+            drop(start_lookup(&server.host, server.port));
+        }
     }
 }
 
