@@ -340,7 +340,10 @@ impl FanOut {
             keys_problem: keyring.and_then(|keyring| keyring.problem()),
             rotation_waits_for: keyring.and_then(|keyring| keyring.rotation_waits_for()),
             failing_services: self.service_errors().failing(),
-            hanging_directories: DirectoryThreads::hanging(),
+            hanging_directories: DirectoryThreads::hanging()
+                .into_iter()
+                .chain(self.streams.as_deref().and_then(Streams::hanging_spool))
+                .collect(),
             unanswered_hosts: unanswered_hosts(),
             failed_reload: reloads.failed.map(|scope| scope.description().to_owned()),
             restart_pending: reloads.restart_pending.clone(),

@@ -2,12 +2,14 @@
 //!
 //! They cannot be handed over like calls: a stream that moves to another member needs a new
 //! connection, with which its bot loses the conversation. A seat in a room counts as a stream.
+//! Recordings are handed over afterwards, because a room's recording grows until its end.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use callring_media::stream::Streams;
 use callring_runtime::node::Node;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 use tracing::{info, warn};
 
 use super::systemd;
@@ -15,6 +17,8 @@ use crate::config::Config;
 
 /// How often the streams are counted.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The handover of recordings gets at least this time, even if the streams have used up theirs.
+const HANDOVER_TIME_MIN: Duration = Duration::from_secs(10);
 
 /// The time limits of the wait.
 pub(super) struct StreamWait {
@@ -45,9 +49,26 @@ impl StreamWait {
     }
 }
 
+/// Waits for the streams, and then hands the recordings over.
+pub(super) async fn run(node: &Node, streams: &Streams, deadline: Instant) {
+    await_streams(node, streams, deadline).await;
+    if !node.has_successor() {
+        return;
+    }
+
+    let deadline = deadline.max(Instant::now() + HANDOVER_TIME_MIN);
+    let mut handover = pin!(streams.hand_over_recordings());
+    while timeout(POLL_INTERVAL, &mut handover).await.is_err() {
+        if Instant::now() >= deadline {
+            return warn!("stopping with parts of recordings that only this node's spool has");
+        }
+        systemd::extend_stop("Stopping: passing recordings to other members");
+    }
+}
+
 /// Waits until the node hosts no stream, or until no other member could resume one. At `deadline`,
 /// it moves the remaining rooms.
-pub(super) async fn run(node: &Node, streams: &Streams, deadline: Instant) {
+async fn await_streams(node: &Node, streams: &Streams, deadline: Instant) {
     let mut has_logged = false;
     while let count @ 1.. = streams.host.count()
         && node.has_successor()

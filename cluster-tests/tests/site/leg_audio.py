@@ -47,10 +47,10 @@ class Obedient(Puppet):
 class Centre:
     """A cluster with two engines, that application and a bot."""
 
-    async def open(self, site, path=""):
-        self.site, self.app, self.bot = site, Obedient(), await Bot(8765, path).start()
+    async def open(self, site, path="", app=None, **options):
+        self.site, self.app, self.bot = site, app or Obedient(), await Bot(8765, path).start()
         settings = f"{self.app.table}, {PATIENT}"
-        self.studio = await Studio(site).open(settings, SOUNDS)
+        self.studio = await Studio(site).open(settings, SOUNDS, **options)
         return self
 
     async def call(self, hz, *commands):

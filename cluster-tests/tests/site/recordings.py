@@ -1,12 +1,14 @@
 """Members record calls and rooms without a shared directory (docs/media.md)."""
 
 import asyncio
+import shutil
+import time
 from functools import partial
 from pathlib import Path
 
 from conferences import AGENT, CALLER, COACH, EXPERT, NOTICE, event, events, host_of, receives
 from hosts import HERE, run, spooled, until
-from leg_audio import CARD, Centre, room, seconds_of, speak
+from leg_audio import CARD, Centre, Obedient, room, seconds_of, speak
 from streams import SPEECH
 from studio import hum
 
@@ -19,8 +21,12 @@ async def says(call, hz, frames=50):
 
 
 def recorders(site, prefix="call-"):
-    """Returns the running nodes that have a copy in their spools."""
-    return [node for node in site.living() if spooled(f"{prefix}*", node.name)]
+    """Returns the running nodes that have audio in their spools."""
+
+    def has_audio(node):
+        return any(file.stat().st_size for file in spooled(f"{prefix}*", node.name))
+
+    return [node for node in site.living() if has_audio(node)]
 
 
 async def is_replicated(site):
@@ -204,9 +210,84 @@ async def full_disk(site):
     await is_cleaned_up(centre, 1)
 
 
+class BusyArchive(Obedient):
+    """An application that requests a pause of 2 s after the first upload."""
+
+    def __init__(self):
+        super().__init__()
+        self.posted_at = []
+
+    def status(self, head):
+        if not head.startswith("POST /tape"):
+            return super().status(head)
+        self.posted_at.append(time.monotonic())
+        return "200 OK" if self.posted_at[1:] else "503 Busy\r\nRetry-After: 2"
+
+
+async def late_upload(site):
+    """An upload waits for the only member that has the audio of a replacement, and then for
+    `Retry-After`."""
+    centre = await Centre().open(site, app=BusyArchive())
+    caller = await centre.call(CALLER, {"record": {}})
+    await until("two members record", lambda: len(recorders(site)) == 2)
+    replaced, survivor = recorders(site)
+
+    await is_replicated(site)
+    speaking = asyncio.create_task(says(caller, EXPERT, 100))
+    centre.studio.kill(replaced)
+    await speaking
+    await until("both survivors record", partial(are_growing, site.living()))
+    await restart(site, replaced)
+    await is_replicated(site)
+    centre.studio.kill(survivor)
+    await caller.end()
+    await until(
+        "the upload waits", lambda: site.metric('service_errors_total{service="recording"}')
+    )
+    assert not centre.app.posted_at
+
+    await restart(site, survivor)
+    await until("the upload is repeated", lambda: centre.app.posted_at[1:])
+    first, second, *_ = centre.app.posted_at
+    ((_, samples),) = await centre.uploads(1)
+    assert second - first >= 2 and seconds_of(samples, EXPERT) >= 1.94
+    await is_cleaned_up(centre, 1)
+
+
+async def replaced_hosts(site):
+    """Each node in turn is stopped, and returns with an empty spool. A room that never starts has a
+    file without audio."""
+    centre = await Centre().open(site)
+    caller = await centre.call(CALLER, {"record": {}})
+    waiting = await centre.call(AGENT, room(record=True))
+    await until("the call is recorded", partial(has_on_disk, hum(0, CALLER)))
+    await waiting.end()
+    ((name, samples),) = await centre.uploads(1)
+    assert name == "sales" and not samples
+
+    tones = EXPERT, COACH, NOTICE
+    for node, hz in zip(site.nodes, tones, strict=True):
+        await is_replicated(site)
+        await until("two members record", lambda: len(recorders(site)) >= 2)
+        if site.holder is node:
+            site.move_to(next(other for other in site.nodes if other is not node))
+        await says(caller, hz, 25)
+        await asyncio.gather(says(caller, hz), node.leave())
+        shutil.rmtree(f"callring-recordings-0-{node.name}", ignore_errors=True)
+        await restart(site, node)
+    await caller.end()
+
+    samples = dict(await centre.uploads(2))["call"]
+    found = {hz: seconds_of(samples, hz) for hz in tones}
+    assert all(seconds >= 1.4 for seconds in found.values()), found
+    await is_cleaned_up(centre, 2)
+
+
 SCENES = {
     "recording-bridge": bridge,
     "recording-bot-and-room": bot_and_room,
     "recording-privacy": privacy,
+    "recording-replaced-hosts": replaced_hosts,
+    "recording-late-upload": late_upload,
     "recording-full-disk": full_disk,
 }

@@ -196,6 +196,9 @@ class Puppet:
             self.answers[name] = self.answer(json.loads(body))
         return self.answers.get(name, b"")
 
+    def status(self, head):
+        return "200 OK"
+
     async def serve(self, reader, writer):
         try:
             while True:
@@ -204,7 +207,7 @@ class Puppet:
                 if self.is_away:
                     raise EOFError
                 body = self.respond(head, body)
-                writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
+                writer.write(f"HTTP/1.1 {self.status(head)}\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body)
         except (OSError, EOFError, asyncio.CancelledError):
             writer.close()
 

@@ -28,7 +28,6 @@ const SOURCES_MAX: usize = 64;
 /// The bits of a stored frame's first byte. The lowest two say which tracks have audio.
 const HAS_TRACK: [u8; 2] = [1, 2];
 const IS_ALAW: u8 = 4;
-const IS_PAUSED: u8 = 8;
 
 /// One slot of a recording as it is stored: a byte of flags, and a frame of G.711 for each track.
 /// A slot of which a member has received nothing is all zeros, as is a hole in a file.
@@ -284,15 +283,17 @@ impl RecordingBuffer {
         }
     }
 
-    /// Notes that the recording was paused during this time. Its slots are stored as silence, so
-    /// that they are not filled from another member's copy.
-    pub fn on_paused(&mut self, time_ms: &Range<u64>) {
+    /// Notes that the recording has been paused until now. Its slots stay missing, so that a member
+    /// that has missed the end of a pause does not hide the audio in another member's copy.
+    pub fn on_paused(&mut self, now_ms: u64) {
         self.anchors.clear();
-        self.last_sound_ms = time_ms.end;
-        for slot in time_ms.start / FRAME_MS..time_ms.end / FRAME_MS {
-            if let Some(frame) = self.frame(slot) {
-                frame.flags |= IS_PAUSED;
-            }
+        self.last_sound_ms = now_ms;
+    }
+
+    /// Makes the recording at least this long, with missing frames.
+    pub fn extend_to(&mut self, length_ms: u64) {
+        if let Some(last_slot) = (length_ms / FRAME_MS).checked_sub(1) {
+            self.frame(last_slot);
         }
     }
 
@@ -366,13 +367,14 @@ mod tests {
     }
 
     #[test]
-    fn pause_is_silence_and_a_later_prompt_starts_at_its_arrival() {
+    fn pause_is_missing_and_a_later_prompt_starts_at_its_arrival() {
         let mut buffer = RecordingBuffer::new(0, &[]);
-        buffer.on_paused(&(0..40));
+        buffer.on_paused(40);
         add(&mut buffer, SourceKind::Prompt, 0, 40..60);
         add(&mut buffer, SourceKind::Prompt, 1, 200..220);
         assert_eq!(buffer.silence_ms(220), 180);
-        assert_eq!(describe(&buffer.take_all()), "..o???????o");
+        buffer.extend_to(260);
+        assert_eq!(describe(&buffer.take_all()), "??o???????o??");
     }
 
     #[test]

@@ -23,6 +23,8 @@ use crate::webhook::{API_VERSION, Effect, Params, Request, date, params};
 const FINISH_KEYS: &str = "1234567890*#";
 /// The longest silence that the `record` command can wait for, in seconds.
 const SILENCE_MAX_S: u64 = 60;
+/// The `ErrorCode` of a recording that a failure has ended early.
+const INTERNAL_ERROR: &str = "20500";
 /// The `RecordingSource` of a call that was created with `Record=true`.
 pub(crate) const OUTBOUND_API: &str = "OutboundAPI";
 /// The `RecordingSource` of a recording that the REST API has started during a call.
@@ -379,17 +381,22 @@ impl Interpreter<'_> {
         };
 
         let leg = self.event_text("leg");
-        if name.source == OUTBOUND_API && self.event_text("why") != "failed" {
+        let has_failed = self.event_text("why") == "failed";
+        if name.source == OUTBOUND_API && !has_failed {
             let mut recording = self.recording_params(&name.sid);
             let seconds = recorded_seconds(self.event);
             recording.extend(params([("RecordingDuration", &seconds)]));
             self.leg(leg).recording_params = recording;
         }
         if let Some(callback) = callback {
+            let mut extra_params = self.owner_params(&name);
+            if has_failed {
+                extra_params.extend(params([("ErrorCode", INTERNAL_ERROR)]));
+            }
             self.send_recording_callback(
                 &callback,
                 &name.sid,
-                self.owner_params(&name),
+                extra_params,
                 RecordingEvent::Completed,
             );
         }

@@ -202,6 +202,21 @@ impl RemoteApp {
             .report(&self.recording_service(), Some(call), error);
     }
 
+    /// Reports that audio cannot be recorded. The destination of uploads has no part in that.
+    pub fn recorder_failed(&self, call: CallId, error: &dyn Display) {
+        self.errors
+            .report(&self.recorder_service(), Some(call), error);
+    }
+
+    /// Clears such an error if it is older than a successful recording, which `began` then.
+    pub fn recorder_succeeded(&self, began: Instant) {
+        self.errors.succeeded(&self.recorder_service(), began);
+    }
+
+    fn recorder_service(&self) -> Service {
+        Service::new(ServiceKind::Recording, &self.config.settings.name).described_as("recording")
+    }
+
     /// Returns an event or a response for logs and watchers. The passwords in a TwiML application's
     /// JSON are hidden.
     fn without_passwords<'a>(&self, json: &'a str) -> Cow<'a, str> {

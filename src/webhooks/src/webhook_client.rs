@@ -5,13 +5,14 @@ use std::sync::Mutex;
 use bytes::Bytes;
 use callring_runtime::http::{Client, Content, HttpError, SharedHttpSettings, Url};
 use callring_runtime::util::text_file::{PEM_MAX, read_bytes};
-use callring_runtime::util::wall;
+use callring_runtime::util::{Bulkhead, wall};
 use callring_twiml::{DOCUMENT_MAX, Request};
 use data_encoding::BASE64;
 use hyper::{Method, Response};
 
 use crate::config::RemoteConfig;
 use crate::locked;
+use crate::recording_post;
 use crate::signing::Secrets;
 
 /// Sends HTTP requests on behalf of one application. The caller applies the timeout.
@@ -21,6 +22,8 @@ pub struct WebhookClient {
     pub(crate) secrets: Mutex<Secrets>,
     /// The URLs in the application's settings.
     configured_urls: Vec<Url>,
+    /// Limits the posts to `recordings`.
+    pub(crate) uploads: Bulkhead,
 }
 
 /// Returns the Authorization header for `USER:PASSWORD`.
@@ -63,6 +66,7 @@ impl WebhookClient {
             client: client.with_settings(settings),
             secrets: Mutex::new(Secrets::read(config)?),
             configured_urls: configured_urls.cloned().collect(),
+            uploads: Bulkhead::new(recording_post::LIMITS),
         })
     }
 

@@ -94,6 +94,10 @@ pub struct TranscriptionJob {
     pub language: Option<String>,
     /// The first sample of the next part. With `None`, the task deletes the saved audio.
     pub offset: Option<u64>,
+    /// The call's age from which the audio is transcribed although it is not uploaded. `None` if
+    /// only the upload provides that audio.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) waits_until_ms: Option<u64>,
 }
 
 impl TranscriptionJob {
@@ -107,6 +111,7 @@ impl TranscriptionJob {
             is_last: delivery.is_last,
             language,
             offset: Some(0),
+            waits_until_ms: None,
         }
     }
 }

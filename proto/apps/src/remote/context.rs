@@ -12,6 +12,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use callring_app::{
     Call, Command as CoreCommand, EndCause, EndedBy, Event, Message, Method, Outcome, Reason,
     Reply, RequestId, Signal, SignalRejection, Task, TaskId, TaskOutcome, TimerId,
@@ -66,6 +67,13 @@ pub(super) const APP_FAILED: Outcome = Reason::ApplicationFailed.by(EndedBy::Cal
 const SIGNAL_ID_MAX: usize = 128;
 /// The size limit for the reason why a response is invalid.
 const REASON_MAX: usize = 400;
+
+/// Returns the time limit for one attempt at the upload with this payload.
+fn upload_timeout(payload: &[u8]) -> Duration {
+    let delivery = RecordingDelivery::decode_with_source(payload);
+    let length_ms = delivery.map_or(0, |(_, source)| source.length_ms);
+    UPLOAD_TIMEOUT + Duration::from_millis(length_ms / UPLOAD_SPEED_MIN)
+}
 
 /// Everything needed to handle one event of one call.
 pub(super) struct EventContext<'a> {
@@ -522,7 +530,7 @@ impl EventContext<'_> {
         let lifecycle = &mut self.state.lifecycle;
         if clear_if_due(&mut lifecycle.until, now) {
             if lifecycle.is_closed {
-                self.log_cdr_and_discard();
+                self.give_up();
             } else {
                 // Allow one more attempt, to deliver `over`.
                 lifecycle.is_closed = true;
@@ -531,8 +539,31 @@ impl EventContext<'_> {
         }
     }
 
-    /// Logs the CDR of an ended call whose events cannot be delivered, and discards the call.
-    fn log_cdr_and_discard(&mut self) {
+    /// Discards an ended call whose work is unfinished. It remains only to save the recordings that
+    /// it could not upload, which nobody could read in a spool.
+    fn give_up(&mut self) {
+        let decode = |payload: &Bytes| RecordingDelivery::decode_with_source(payload).ok();
+        let uploads = Vec::from_iter(self.state.uploads.iter().filter_map(decode));
+        if uploads.iter().any(|(_, source)| source.is_abandoned) {
+            let recordings = uploads.len();
+            tracing::warn!(key = ?self.call.id(), recordings, "cannot save undelivered recordings");
+            return self.discard();
+        }
+
+        self.log_cdr();
+        self.discard();
+        let state = &mut self.state;
+        for (delivery, mut source) in uploads {
+            source.is_abandoned = true;
+            let payload = delivery.encode(&source);
+            *state.lifecycle.until.get_or_insert(self.now) += ms(upload_timeout(&payload));
+            state.lifecycle.is_closed = true;
+            state.uploads.push_encoded(payload);
+        }
+    }
+
+    /// Logs the CDR of an ended call whose events cannot be delivered.
+    fn log_cdr(&self) {
         let state = &self.state;
         tracing::warn!(
             key = ?self.call.id(),
@@ -544,7 +575,6 @@ impl EventContext<'_> {
             "the application did not accept all events and recordings of an ended call within \
              legless_s; logging its CDR here"
         );
-        self.discard();
     }
 
     /// Discards the state and cancels all tasks, so that the call ends.
@@ -563,7 +593,8 @@ impl EventContext<'_> {
         self.start_outgoing_tasks();
         self.update_legless_deadline();
 
-        match self.state.deadline() {
+        let transcription = transcriptions::deadline(&self.state, self.now);
+        match self.state.deadline().into_iter().chain(transcription).min() {
             Some(deadline) => {
                 let after = Duration::from_millis(deadline.saturating_sub(self.now));
                 self.call.set_timer(DEADLINE_TIMER, after);
@@ -584,7 +615,7 @@ impl EventContext<'_> {
             let task = Task::of_state(LEAVE_ROOM).timeout(EXIT_TIMEOUT);
             self.call.run_task(EXIT_TASK, task);
         }
-        transcriptions::start_next(state, &mut self.call);
+        transcriptions::start_next(state, &mut self.call, self.now);
     }
 
     /// Delivers `over` once the call has no party, no timer and no source of further events.
@@ -593,7 +624,7 @@ impl EventContext<'_> {
         let has_tasks = !state.engine.is_idle()
             || !state.shared.is_empty()
             || state.exits.len() > 0
-            || state.transcriptions.len() > 0;
+            || transcriptions::precedes_over(state);
         let is_busy = state.events.in_flight.is_some() || has_tasks;
         let is_empty = state.parties.is_empty() && state.timers.is_empty();
         if is_busy || !is_empty || state.lifecycle.is_over {
@@ -617,9 +648,7 @@ impl EventContext<'_> {
             self.call.run_task(SIGNAL_TASK, task);
         }
         if state.uploads.try_start() {
-            let delivery = RecordingDelivery::decode_with_source(&state.uploads.first());
-            let length_ms = delivery.map_or(0, |(_, source)| source.length_ms);
-            let timeout = UPLOAD_TIMEOUT + Duration::from_millis(length_ms / UPLOAD_SPEED_MIN);
+            let timeout = upload_timeout(&state.uploads.first());
             let task = Task::of_state(DELIVER_RECORDING).timeout(timeout);
             self.call.run_task(RECORDING_TASK, task);
         }
@@ -635,7 +664,10 @@ impl EventContext<'_> {
     /// Limits how long a call without legs continues, unless it has nothing left to send.
     fn update_legless_deadline(&mut self) {
         let state = &mut self.state;
-        let queued = state.signals.len() + state.uploads.len() + state.callbacks.len();
+        let queued = state.signals.len()
+            + state.uploads.len()
+            + state.callbacks.len()
+            + state.transcriptions.len();
         let is_finished =
             state.lifecycle.is_over && state.events.in_flight.is_none() && queued == 0;
         // A leg that is only being dialled does not count. Otherwise an application that keeps

@@ -62,6 +62,22 @@ impl<T: AsRef<[u8]> + Clone + Default + Into<Bytes>> Outbox<T> {
         self.waiting.push_front(payload);
     }
 
+    pub(super) fn iter(&self) -> impl Iterator<Item = &T> {
+        self.waiting.iter()
+    }
+
+    /// Like [`Self::try_start`], for the first payload that is ready. It overtakes the others.
+    pub(super) fn try_start_if(&mut self, is_ready: impl Fn(&T) -> bool) -> bool {
+        let Some(index) = self.waiting.iter().position(is_ready) else {
+            return false;
+        };
+        let has_started = self.try_start();
+        if has_started {
+            self.waiting.make_contiguous()[..=index].rotate_right(1);
+        }
+        has_started
+    }
+
     /// Returns the payload of the running or next task. It is empty if the queue is.
     pub(super) fn first(&self) -> Bytes {
         self.waiting.front().cloned().unwrap_or_default().into()

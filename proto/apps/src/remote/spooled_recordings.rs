@@ -17,6 +17,10 @@ use crate::media::commands::{
 use crate::media::ivr::{Recording, TranscriptionOptions};
 use crate::media::speech::TranscriptionJob;
 
+/// For how long a transcription waits for the upload. An application then normally has the file
+/// before the text, and a slow upload delays neither the text nor the CDR further.
+const UPLOAD_WAIT: Ms = 5_000;
+
 /// A recording whose upload is not queued yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -190,7 +194,8 @@ impl SpooledRecordings {
             uploads.push_encoded(delivery.encode(&source));
 
             if let Some(options) = entry.transcription {
-                let job = TranscriptionJob::of_delivery(delivery, options.language);
+                let mut job = TranscriptionJob::of_delivery(delivery, options.language);
+                job.waits_until_ms = Some(legs.now + UPLOAD_WAIT);
                 transcriptions.push_encoded(json!(job).to_string());
             }
         }

@@ -265,11 +265,10 @@ impl Uploads<'_> {
             leg: open.leg,
             paused_files: std::mem::take(&mut open.paused_files),
             has_prompts: open.has_prompts,
-            finished: None,
             is_transcribed: open.transcription.is_some(),
             leading_pause_ms: std::mem::take(&mut open.leading_pause),
             trailing_pause_ms,
-            length_ms: 0,
+            ..RecordingSource::default()
         };
         self.outbox.push_encoded(part.encode(&source));
 

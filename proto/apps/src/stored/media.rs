@@ -117,6 +117,7 @@ impl RecordingDelivery {
         set(&mut fields, 8, &source.trailing_pause_ms);
         set(&mut fields, 9, &source.is_transcribed);
         set(&mut fields, 10, &source.length_ms);
+        set(&mut fields, 11, &source.is_abandoned);
         encode(self, &fields)
     }
 
@@ -153,6 +154,7 @@ impl RecordingDelivery {
             trailing_pause_ms: get(&fields, 8)?,
             is_transcribed: get(&fields, 9)?,
             length_ms: get(&fields, 10)?,
+            is_abandoned: get(&fields, 11)?,
         };
         Ok((delivery, source))
     }

@@ -54,7 +54,8 @@ impl Call {
         self.warnings.extend(list(&response["twiml"]["warnings"]));
         for text in list(&response["twiml"]["callbacks"]) {
             let queued: Queued = serde_json::from_str(text.as_str().unwrap()).unwrap();
-            if let Effect::Callback(request) = queued.effect {
+            if let Effect::Callback(request) | Effect::RecordingCallback(_, request) = queued.effect
+            {
                 self.callbacks.push(request.params.into_iter().collect());
             }
         }

@@ -60,3 +60,17 @@ fn exit_from_a_conference_stops_only_the_recording_of_its_dial() {
         assert_eq!(call.arguments("stop"), Vec::from_iter(stops));
     }
 }
+
+#[test]
+fn callback_of_a_recording_that_has_failed_has_an_error_code() {
+    for (why, code) in [("left", None), ("failed", Some("20500"))] {
+        let dial = "<Dial record='record-from-answer' recordingStatusCallback='/stored'>";
+        let mut call = recorded_call(&format!("{dial}{CONFERENCE}"));
+        let record = call.arguments("record").pop().unwrap();
+        call.send(json!({"event": "recorded", "name": record["name"], "ms": 900, "why": why}));
+
+        let last = call.callbacks.last().unwrap();
+        assert!(last.contains_key("RecordingSid"));
+        assert_eq!(last.get("ErrorCode").map(String::as_str), code);
+    }
+}

@@ -141,7 +141,7 @@ impl CopyWriter {
                 (Err(_), _) if std::mem::replace(&mut has_failed, true) => {}
                 (Err(error), Destination::Host) => {
                     let error = format!("cannot record a room: {error}");
-                    self.app.recording_failed(self.id.call, &error);
+                    self.app.recorder_failed(self.id.call, &error);
                 }
                 (Err(error), Destination::OtherMember) => {
                     tracing::warn!(key = %self.id.call, %error, "a room's recording has one copy");
@@ -197,6 +197,14 @@ impl RoomRecorder {
         }
     }
 
+    /// Creates the empty copies of a recording whose room has not started. If it never does, the
+    /// application gets a file without audio.
+    pub(super) fn announce(streams: &Streams, app: &Arc<RemoteApp>, id: RecordingId) {
+        if streams.spools.view().is_ok_and(|view| can_all_spool(&view)) {
+            Self::start(streams, app, id).queue_chunk();
+        }
+    }
+
     pub(super) const fn index(&self) -> u32 {
         self.index
     }
@@ -211,14 +219,16 @@ impl RoomRecorder {
     }
 
     fn flush(&mut self) {
+        if !self.chunk.is_empty() {
+            self.queue_chunk();
+        }
+    }
+
+    fn queue_chunk(&mut self) {
         let chunk = Chunk {
             end_ms: wall().as_millis() as u64,
             samples: std::mem::take(&mut self.chunk).into(),
         };
-        if chunk.samples.is_empty() {
-            return;
-        }
-
         for queue in &self.queues {
             if let Err(mpsc::error::TrySendError::Full(_)) = queue.try_send(chunk.clone()) {
                 tracing::warn!(

@@ -78,19 +78,21 @@ pub(super) struct Roster {
     pub(super) is_mixed: bool,
     /// The recording that is running or paused.
     pub(super) recording: Option<RecordingId>,
+    /// The recording that begins when the room starts.
+    pub(super) waiting_recording: Option<RecordingId>,
     /// Whether the recording gets the room's audio. A paused one gets silence.
     pub(super) is_recording: bool,
 }
 
 impl Roster {
     pub(super) fn of(room: &Room) -> Self {
-        let has_recording =
-            room.is_mixed() && room.state.recording_phase() != RecordingPhase::Stopped;
-        let first_participant = if has_recording {
-            room.participants().next()
-        } else {
-            None
-        };
+        let has_recording = room.state.recording_phase() != RecordingPhase::Stopped;
+        let first_participant = room.participants().next().filter(|_| has_recording);
+        let recording = first_participant.map(|(_, seat)| RecordingId {
+            room: room.state.id,
+            index: room.state.recording.finished,
+            call: seat.call,
+        });
 
         Self {
             seats: room
@@ -100,11 +102,8 @@ impl Roster {
                 .collect(),
             is_mixed: room.is_mixed(),
             is_recording: room.is_recording(),
-            recording: first_participant.map(|(_, seat)| RecordingId {
-                room: room.state.id,
-                index: room.state.recording.finished,
-                call: seat.call,
-            }),
+            recording: recording.filter(|_| room.is_mixed()),
+            waiting_recording: recording.filter(|_| !room.state.has_started),
         }
     }
 

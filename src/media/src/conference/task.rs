@@ -64,6 +64,8 @@ pub(super) struct RoomTask {
     /// Whether the room gets a ringback tone or early media from a ringing leg.
     has_ringing: bool,
     recorder: Option<RoomRecorder>,
+    /// The index of the latest recording that has waited for the room's start.
+    announced_index: Option<u32>,
 }
 
 /// Loads the lists of prompts in order. A failure skips the rest of its list.
@@ -117,6 +119,7 @@ impl RoomTask {
             has_audio: false,
             has_ringing: false,
             recorder: None,
+            announced_index: None,
         }
     }
 
@@ -267,6 +270,12 @@ impl RoomTask {
             }
             mix.is_some()
         });
+
+        if let Some(id) = roster.waiting_recording
+            && self.announced_index.replace(id.index) != Some(id.index)
+        {
+            RoomRecorder::announce(streams, &self.app, id);
+        }
 
         let running = self.recorder.take();
         self.recorder = roster.recording.map(|id| {

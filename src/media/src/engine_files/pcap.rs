@@ -4,7 +4,6 @@
 //! [`RecordingFile`] locates that file and lists the addresses of the streams in it. After the
 //! recording has stopped, the call keeps that information as a JSON string, called its *place*.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -28,16 +27,19 @@ const SOURCES_MAX: usize = 64;
 /// directory may be a network mount that hangs.
 const LOOKUP_TIME: Duration = Duration::from_millis(200);
 
-/// The location of a recording, and the streams in it to mix.
-#[derive(Clone, Debug)]
+/// The location of a recording, and the streams in it to mix. Its JSON is a place.
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct RecordingFile {
     pub(crate) engine: EngineId,
     /// Its path on the engine's host.
     pub(crate) file: String,
     /// The addresses of the inner ends, which send their UAs' audio.
+    #[serde(rename = "voices")]
     pub(crate) sources: Vec<SocketAddr>,
     /// The inner end of each line when the file was started.
-    pub(crate) lines: BTreeMap<LineId, SocketAddr>,
+    #[serde(default)]
+    pub(crate) lines: Vec<(LineId, SocketAddr)>,
+    #[serde(default, skip_serializing_if = "SideStreams::is_empty")]
     pub(crate) side_streams: SideStreams,
 }
 
@@ -67,43 +69,15 @@ fn add_new<T: PartialEq>(list: &mut Vec<T>, items: impl Iterator<Item = T>) {
     }
 }
 
-/// The JSON of a place.
-#[derive(Serialize, Deserialize)]
-struct Place {
-    engine: EngineId,
-    file: String,
-    #[serde(rename = "voices")]
-    sources: Vec<SocketAddr>,
-    #[serde(default)]
-    lines: Vec<(LineId, SocketAddr)>,
-    #[serde(default, skip_serializing_if = "SideStreams::is_empty")]
-    side_streams: SideStreams,
-}
-
 impl RecordingFile {
     /// Encodes it for the `place` of an upload.
     pub(crate) fn into_place(self) -> String {
-        let place = Place {
-            engine: self.engine,
-            file: self.file,
-            sources: self.sources,
-            lines: self.lines.into_iter().collect(),
-            side_streams: self.side_streams,
-        };
-        json!(place).to_string()
+        json!(self).to_string()
     }
 
     /// Returns the file at this place, and its path on this member.
     pub(crate) fn locate(engines: &Engines, place: &str) -> Result<(Self, PathBuf), BoxError> {
-        let place: Place = serde_json::from_str(place)?;
-        let file = Self {
-            engine: place.engine,
-            file: place.file,
-            sources: place.sources,
-            lines: place.lines.into_iter().collect(),
-            side_streams: place.side_streams,
-        };
-
+        let file: Self = serde_json::from_str(place)?;
         let path = engines
             .by_id(file.engine)
             .and_then(|engine| file.path(engine))
@@ -115,8 +89,8 @@ impl RecordingFile {
     pub(crate) fn selection(&self, line: Option<LineId>, has_prompts: bool) -> Selection {
         let audio = match line {
             None => Selection::of_sources(self.sources.clone()),
-            Some(line) => match self.lines.get(&line) {
-                Some(inner) => Selection::of_line(*inner),
+            Some(line) => match self.lines.iter().find(|(id, _)| *id == line) {
+                Some((_, inner)) => Selection::of_line(*inner),
                 // The line did not exist when the file was started.
                 None => Selection::default(),
             },

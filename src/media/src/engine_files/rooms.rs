@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use callring_proto::base::ids::CallId;
-use callring_runtime::http::chunks;
-use callring_runtime::util::{DirectoryThreads, blocking, spawn_blocking};
+use callring_runtime::http::OpenFile;
+use callring_runtime::util::DirectoryThreads;
 use callring_stream::{FRAME_MS, StoredFrame};
 use callring_webhooks::RemoteApp;
 use callring_webhooks::audio::pcm::RATE;
@@ -20,13 +20,11 @@ use futures_util::TryStreamExt as _;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use crate::spool::{Request, Spool, room_key};
+use crate::spool::{RELEASE_TIME, Request, Spool, room_key};
 
 const SAMPLES_PER_MS: usize = RATE as usize / 1_000;
 /// Another file is started if the audio is this many ms behind the clock, as after a stall.
 const DRIFT_MAX_MS: u64 = 500;
-/// A host that was replaced drops its room within this time.
-const RELEASE_TIME: Duration = Duration::from_secs(10);
 /// The time limit for listing the directory, which may be a network mount that hangs.
 const LISTING_TIME: Duration = Duration::from_secs(2);
 
@@ -113,10 +111,8 @@ async fn is_uploaded(current_file: Option<CurrentFile>) -> bool {
     let Some(CurrentFile { path, .. }) = current_file else {
         return false;
     };
-    matches!(
-        spawn_blocking(move || path.try_exists()).await,
-        Ok(Ok(false))
-    )
+    let exists = DirectoryThreads::of_file(&path).run(move || path.try_exists());
+    matches!(exists.await, Ok(Ok(false)))
 }
 
 /// Writes the chunks of one recording until its recorder is dropped. Only the first failure is
@@ -142,13 +138,13 @@ pub(crate) async fn write_chunks(
 
         let path = stem.clone();
         let current = current_file.take();
-        let written = spawn_blocking(move || append(&path, current, &chunk)).await;
-        match written.map_err(io::Error::other).flatten() {
+        let write = DirectoryThreads::of_file(&stem).run(move || append(&path, current, &chunk));
+        match write.await.flatten() {
             Ok(next) => current_file = Some(next),
             Err(error) if !has_failed => {
                 has_failed = true;
                 let error = format!("cannot record a room in {}: {error}", stem.display());
-                app.recording_failed(call, &error);
+                app.recorder_failed(call, &error);
             }
             Err(_) => {}
         }
@@ -201,11 +197,9 @@ impl RoomFile {
     /// Copies it to the spool, unless another upload has deleted it. It is safe to repeat this.
     pub(crate) async fn copy_to(&self, spool: &Spool) -> Result<(), String> {
         let failed = |error: io::Error| format!("cannot read {}: {error}", self.path.display());
-        let path = self.path.clone();
-        let opened = spawn_blocking(move || File::open(path)).await;
-        let mut pcmu = match opened.map_err(io::Error::other).flatten() {
+        let mut pcmu = match OpenFile::open(self.path.clone()).await {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-            opened => chunks::of_reader(Box::new(opened.map_err(failed)?)),
+            opened => opened.map_err(failed)?.into_chunks(),
         };
 
         let mut slot = self.start_ms / FRAME_MS;
@@ -225,9 +219,10 @@ impl RoomFile {
         Ok(())
     }
 
-    pub(crate) async fn delete(&self) -> Result<(), String> {
+    pub(crate) async fn delete(&self) -> io::Result<()> {
         let path = self.path.clone();
-        blocking(move || fs::remove_file(path)).await
+        let threads = DirectoryThreads::of_file(&path);
+        threads.run(move || fs::remove_file(path)).await?
     }
 }
 

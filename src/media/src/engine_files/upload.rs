@@ -5,15 +5,14 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use callring_apps::media_commands::{RecordingDelivery, RecordingSource};
 use callring_proto::app::BoxError;
 use callring_proto::base::ids::CallId;
-use callring_runtime::http::chunks;
-use callring_runtime::util::{DirectoryThreads, blocking, spawn_blocking};
+use callring_runtime::http::OpenFile;
+use callring_runtime::util::DirectoryThreads;
 use callring_twiml::Track;
 use callring_webhooks::audio::mixdown::Mixdown;
 use callring_webhooks::audio::pcm::from_ulaw;
@@ -72,16 +71,21 @@ impl PcapPart {
         }
 
         let pauses_ms = [source.leading_pause_ms, source.trailing_pause_ms];
-        let audio = blocking(move || Mixdown::of_pcaps(files, channels, pauses_ms)).await;
+        // All files of a part are of one engine. A part without files is only silence.
+        let threads = DirectoryThreads::of_file(pcaps.first().map_or(Path::new(""), |pcap| pcap));
+        let audio = Mixdown::of_pcaps(threads, files, channels, pauses_ms).await;
         let audio = audio.map_err(|error| format!("cannot read {pcaps:?}: {error}"))?;
 
         pcaps.truncate(pcaps.len().saturating_sub(source.kept));
         Ok(Some(Self { audio, pcaps }))
     }
 
-    pub(crate) async fn delete(self) -> Result<(), String> {
-        let pcaps = self.pcaps;
-        blocking(move || pcaps.iter().try_for_each(|pcap| remove(pcap))).await
+    pub(crate) async fn delete(self) -> io::Result<()> {
+        for pcap in self.pcaps {
+            let threads = DirectoryThreads::of_file(&pcap);
+            threads.run(move || remove(&pcap)).await??;
+        }
+        Ok(())
     }
 }
 
@@ -102,15 +106,11 @@ impl SavedAudio {
     }
 
     pub(crate) async fn save(&self, audio: &Mixdown) -> Result<(), String> {
-        let path = self.0.clone();
         let save = async {
-            let mut options = File::options();
-            options.write(true).create(true).truncate(true).mode(0o640);
-            let file = spawn_blocking(move || options.open(path)).await??;
-            let file = chunks::write(audio.mono_pcmu(), file).await?;
-            spawn_blocking(move || file.sync_all()).await?
+            let file = OpenFile::create(self.0.to_path_buf(), 0o640).await?;
+            file.write(audio.mono_pcmu()).await
         };
-        let saved: io::Result<()> = save.await;
+        let saved = save.await;
         saved.map_err(|error| format!("cannot save {}: {error}", self.0.display()))
     }
 
@@ -124,15 +124,15 @@ impl SavedAudio {
             file.take(count as u64).read_to_end(&mut pcmu)?;
             Ok(pcmu.into_iter().map(from_ulaw).collect())
         };
-        let samples = blocking(read).await;
+        let samples = DirectoryThreads::of_file(&self.0).run(read).await.flatten();
         samples.map_err(|error| format!("cannot read {}: {error}", self.0.display()))
     }
 
-    pub(crate) async fn delete(self) -> Result<(), String> {
-        blocking(move || match fs::remove_file(self.0) {
+    pub(crate) async fn delete(self) -> io::Result<()> {
+        let threads = DirectoryThreads::of_file(&self.0);
+        match threads.run(move || fs::remove_file(self.0)).await? {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             removed => removed,
-        })
-        .await
+        }
     }
 }

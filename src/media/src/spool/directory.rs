@@ -5,7 +5,7 @@
 //! the disk, because another member has the same audio.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder, File, Metadata};
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _};
@@ -15,8 +15,9 @@ use std::time::{Duration, SystemTime};
 
 use callring_runtime::util::locked;
 use callring_stream::StoredFrame;
+use rustix::io::Errno;
 
-use super::{Extent, Outcome, Request, Response};
+use super::{END_TOLERANCE, Extent, Outcome, Request, Response, piece_prefix, split_key};
 
 const FRAME_BYTES: u64 = StoredFrame::BYTES as u64;
 /// The spool leaves a twentieth of its file system free for the store, but at most this much.
@@ -25,9 +26,6 @@ const RESERVE_MAX: u64 = 1 << 30;
 const RETENTION: Duration = Duration::from_hours(7 * 24);
 /// The most slots that one request reads: 20 s.
 const READ_MAX: u64 = 1_000;
-/// A copy may end this many slots after its delivery, and still counts as delivered: 10 s. A host
-/// that has been replaced drops its room within that time.
-pub(super) const END_TOLERANCE: u64 = 500;
 /// The number of deliveries that are remembered.
 const DELIVERED_MAX: usize = 20_000;
 const KEY_BYTES_MAX: usize = 100;
@@ -39,6 +37,8 @@ struct Entry {
     /// Its size without the holes.
     bytes: u64,
     written_at: SystemTime,
+    /// Whether the file cannot be read. It is then not listed, so that an upload uses another copy.
+    is_damaged: bool,
 }
 
 /// What a spool has. Its lock is never held during IO.
@@ -69,7 +69,8 @@ impl Index {
     fn list(&self, prefixes: &[String]) -> Vec<Extent> {
         let mut extents = Vec::new();
         for prefix in prefixes {
-            extents.extend(with_prefix(&self.copies, prefix).map(|(key, copy)| Extent {
+            let readable = with_prefix(&self.copies, prefix).filter(|(_, copy)| !copy.is_damaged);
+            extents.extend(readable.map(|(key, copy)| Extent {
                 key: key.clone(),
                 slots: copy.slots.clone(),
                 is_delivered: false,
@@ -86,7 +87,7 @@ impl Index {
     }
 
     fn is_delivered(&self, key: &str, end: u64) -> bool {
-        let delivered = self.delivered.get(key);
+        let delivered = self.delivered.get(split_key(key).0);
         delivered.is_some_and(|delivered| end <= delivered.saturating_add(END_TOLERANCE))
     }
 
@@ -118,7 +119,7 @@ fn is_private(path: &Path) -> bool {
 }
 
 /// Creates the directory of a spool unless it exists.
-pub(crate) fn prepare(path: &Path) -> io::Result<()> {
+fn prepare(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     check_owner(path)
 }
@@ -134,6 +135,41 @@ fn check_space(used: u64, size: u64, free: u64) -> io::Result<()> {
         return Ok(());
     };
     Err(io::Error::new(ErrorKind::StorageFull, problem))
+}
+
+/// Checks that the spool at `path` may grow by `added` bytes beyond the `used` ones.
+fn check_growth(path: &Path, used: u64, added: u64) -> io::Result<()> {
+    let disk = rustix::fs::statvfs(path)?;
+    let [size, free] = [disk.f_blocks, disk.f_bavail].map(|blocks| blocks * disk.f_frsize);
+    check_space(used + added, size, free.saturating_sub(added))
+}
+
+/// Returns the size of a file without its holes.
+fn stored_bytes(metadata: &Metadata) -> u64 {
+    metadata.len().min(metadata.blocks() * 512)
+}
+
+/// Creates the directory of a spool, and checks that a further file of this size fits into it.
+pub(super) fn prepare_for_file(path: &Path, bytes: u64) -> io::Result<()> {
+    prepare(path)?;
+    // A file may be deleted while the directory is read.
+    let files = fs::read_dir(path)?.filter_map(|file| file.ok()?.metadata().ok());
+    check_growth(path, files.map(|file| stored_bytes(&file)).sum(), bytes)
+}
+
+/// Checks a key, which may come from another member and becomes the name of a file.
+fn check_key(key: &str) -> io::Result<()> {
+    let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
+    if key.len() > KEY_BYTES_MAX || !key.bytes().all(is_valid) {
+        return Err(ErrorKind::InvalidFilename.into());
+    }
+    Ok(())
+}
+
+/// Returns whether a read has failed because of its file, and would fail again.
+fn is_damage(error: &io::Error) -> bool {
+    let is_gone = matches!(error.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof);
+    is_gone || Errno::from_io_error(error) == Some(Errno::IO)
 }
 
 pub(super) struct Directory {
@@ -175,8 +211,9 @@ impl Directory {
 
             let copy = Entry {
                 slots: first..first.saturating_add(metadata.len() / FRAME_BYTES),
-                bytes: metadata.len().min(metadata.blocks() * 512),
+                bytes: stored_bytes(&metadata),
                 written_at: metadata.modified()?,
+                is_damaged: false,
             };
             self.used += copy.bytes;
             locked(&self.index).copies.insert(key.to_owned(), copy);
@@ -205,10 +242,7 @@ impl Directory {
     }
 
     fn write(&mut self, key: &str, slot: u64, frames: &[u8]) -> io::Result<Response> {
-        let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
-        if key.len() > KEY_BYTES_MAX || !key.bytes().all(is_valid) {
-            return Err(ErrorKind::InvalidFilename.into());
-        }
+        check_key(key)?;
         let end = slot.saturating_add(frames.len() as u64 / FRAME_BYTES);
         if locked(&self.index).is_delivered(key, end) {
             return Ok(Response::Done);
@@ -222,12 +256,11 @@ impl Directory {
                     slots: slot..slot,
                     bytes: 0,
                     written_at: SystemTime::now(),
+                    is_damaged: false,
                 }
             }
         };
-        let disk = rustix::fs::statvfs(&self.path)?;
-        let [size, free] = [disk.f_blocks, disk.f_bavail].map(|blocks| blocks * disk.f_frsize);
-        check_space(self.used + frames.len() as u64, size, free)?;
+        check_growth(&self.path, self.used, frames.len() as u64)?;
 
         let offset = slot.checked_sub(copy.slots.start);
         let offset = offset.ok_or_else(|| io::Error::other("the audio precedes its file"))?;
@@ -259,20 +292,31 @@ impl Directory {
         if start < end {
             let [from, to] = [start, end].map(|slot| ((slot - slots.start) * FRAME_BYTES) as usize);
             let offset = (start - copy.slots.start) * FRAME_BYTES;
-            File::open(self.file(key, &copy))?.read_exact_at(&mut frames[from..to], offset)?;
+            let file = File::open(self.file(key, &copy));
+            let read = file.and_then(|file| file.read_exact_at(&mut frames[from..to], offset));
+            if read.as_ref().is_err_and(is_damage)
+                && let Some(copy) = locked(&self.index).copies.get_mut(key)
+            {
+                copy.is_damaged = true;
+            }
+            read?;
         }
         Ok(Response::Frames(frames.into()))
     }
 
     /// Keeps a copy that goes on beyond its delivery, as a room can in a partition.
     fn delete(&mut self, key: &str, end: u64) -> io::Result<Response> {
+        check_key(key)?;
         let mut index = locked(&self.index);
         index.on_delivered(key, end);
-        let is_delivered = index.is_delivered(key, index.end_of(key));
+        let prefix = piece_prefix(key);
+        let pieces = with_prefix(&index.copies, &prefix).map(|(key, _)| key.clone());
+        let mut keys = Vec::from_iter(pieces.chain([key.to_owned()]));
+        keys.retain(|key| index.is_delivered(key, index.end_of(key)));
         drop(index);
 
-        if is_delivered {
-            self.remove(key)?;
+        for key in keys {
+            self.remove(&key)?;
         }
         Ok(Response::Done)
     }
@@ -374,7 +418,28 @@ mod tests {
 
     #[test]
     fn key_cannot_leave_the_directory() {
-        assert!(open("key").write("../a", 0, &[]).is_err());
+        let mut directory = open("key");
+        assert!(directory.write("../a", 0, &[]).is_err());
+        assert!(directory.read("../a", &(0..1)).is_err());
+        assert!(directory.delete("../a", 0).is_err());
+    }
+
+    #[test]
+    fn unreadable_copy_is_no_longer_listed() {
+        let mut directory = open("damage");
+        directory.write("a", 0, &frames(2)).unwrap();
+        fs::remove_dir_all(&directory.path).unwrap();
+
+        assert!(directory.read("a", &(0..2)).is_err());
+        assert_eq!(locked(&directory.index).list(&["a".to_owned()]), []);
+    }
+
+    #[test]
+    fn saved_file_must_fit_into_the_spool() {
+        let path = open("saved").path;
+        let refusal = prepare_for_file(&path, 1 << 60).unwrap_err();
+        assert_eq!(refusal.kind(), ErrorKind::StorageFull);
+        fs::remove_dir(path).unwrap();
     }
 
     #[test]

@@ -36,6 +36,14 @@ pub(crate) fn can_all_spool(view: &View) -> bool {
     !members.any(|member| member.meta.is_release_0_1())
 }
 
+/// Returns the members that may have a copy of any recording, including those that are down.
+pub(crate) fn spooling_members(view: &View) -> Vec<NodeId> {
+    let members = view.members().iter();
+    let spooling =
+        members.filter(|member| member.meta.role == Role::Member && !member.meta.is_release_0_1());
+    Vec::from_iter(spooling.map(|member| member.id.node))
+}
+
 /// Returns the members that are asked to store a recording at this ring position, in order. They
 /// are spread over zones, and every member finds the same ones.
 pub(crate) fn candidates(view: &View, position: u64) -> Vec<NodeId> {

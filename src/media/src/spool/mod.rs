@@ -7,29 +7,39 @@
 //!
 //! `directory` has the files, and [`Spool`] runs it on one thread, so a disk that hangs holds no
 //! other. `members` sends requests to the spool of any member, and `reader` joins the copies.
+//! `handover` passes audio to other members at a stop.
 
 mod directory;
+pub(crate) mod handover;
 pub(crate) mod members;
 pub(crate) mod reader;
 
 use std::ops::Range;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use bytes::Bytes;
-use callring_proto::base::ids::CallId;
-use callring_runtime::util::locked;
+use callring_proto::base::ids::{CallId, NodeId};
+use callring_runtime::http::OpenFile;
+use callring_runtime::util::{DirectoryThreads, Stall, locked};
+use callring_stream::FRAME_MS;
+use callring_webhooks::audio::mixdown::Mixdown;
+use callring_webhooks::audio::pcm::WAV_HEADER;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::timeout;
 
-pub(crate) use self::directory::prepare;
-use self::directory::{Directory, Index};
+use self::directory::{Directory, Index, prepare_for_file};
 
 /// The number of members that store each slot of a recording.
 pub(crate) const COPIES: usize = 2;
+/// A host that has been replaced drops its room within this time.
+pub(crate) const RELEASE_TIME: Duration = Duration::from_secs(10);
+/// A copy may end this many slots after its delivery, and still counts as delivered.
+const END_TOLERANCE: u64 = RELEASE_TIME.as_millis() as u64 / FRAME_MS;
 /// The limit on the audio that waits for the disk.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// What a request counts towards that limit besides its audio.
@@ -41,6 +51,7 @@ const HUNG_AFTER: Duration = Duration::from_secs(5);
 /// For how long the spool accepts no recording after a write has failed.
 const FAILED_FOR: Duration = Duration::from_secs(10);
 const SWEEP_INTERVAL: Duration = Duration::from_mins(10);
+const PIECE_SEPARATOR: &str = "--";
 
 /// Returns the key of a call's recording.
 pub(crate) fn call_key(call: CallId, number: u32) -> String {
@@ -63,6 +74,26 @@ pub(crate) fn room_index(key: &str) -> Option<u32> {
     key.split('-').nth(2)?.parse().ok()
 }
 
+/// Returns the start of the keys of a recording's [pieces](handover).
+fn piece_prefix(key: &str) -> String {
+    format!("{key}{PIECE_SEPARATOR}")
+}
+
+/// Returns the key of the piece of a recording that `origin` has recorded from this slot on.
+fn piece_key(key: &str, origin: NodeId, slot: u64) -> String {
+    format!("{}{:x}-{slot}", piece_prefix(key), origin.0)
+}
+
+/// Returns the key of a copy's recording, and for a piece the member that has recorded it.
+fn split_key(key: &str) -> (&str, Option<NodeId>) {
+    let split = || {
+        let (recording, piece) = key.split_once(PIECE_SEPARATOR)?;
+        let origin = u64::from_str_radix(piece.split('-').next()?, 16).ok()?;
+        Some((recording, Some(NodeId(origin))))
+    };
+    split().unwrap_or((key, None))
+}
+
 /// A request to a spool. Members send it in postcard, so variants can only be added at the end.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Request {
@@ -76,7 +107,7 @@ pub(crate) enum Request {
     List(Vec<String>),
     /// Reads the stored frames of these slots.
     Read { key: String, slots: Range<u64> },
-    /// Deletes a copy that has been delivered up to the slot `end`.
+    /// Deletes the copy and the pieces of a recording that has been delivered up to the slot `end`.
     Delete { key: String, end: u64 },
 }
 
@@ -164,10 +195,6 @@ impl Spool {
         }
     }
 
-    pub(crate) fn path(&self) -> &Path {
-        &self.path
-    }
-
     /// Starts reading the copies that a restart has left, before any request needs them.
     pub(crate) fn start(&self) {
         // An error is returned for each request.
@@ -192,12 +219,22 @@ impl Spool {
         format!("the disk of {} is too slow", self.path.display())
     }
 
+    /// Returns for how long the disk has not responded, if it hangs.
+    pub(crate) fn stall(&self) -> Option<Stall> {
+        let busy_for = locked(&self.health).busy_since?.elapsed();
+        (busy_for >= HUNG_AFTER).then(|| Stall {
+            name: self.path.display().to_string(),
+            seconds: busy_for.as_secs(),
+        })
+    }
+
     /// Checks that a recording could be written now. It does not wait for the disk.
     pub(crate) fn check(&self) -> Result<(), String> {
-        let health = locked(&self.health);
-        match (&health.failure, health.busy_since) {
-            (Some((at, error)), _) if at.elapsed() < FAILED_FOR => Err(error.clone()),
-            (_, Some(since)) if since.elapsed() >= HUNG_AFTER => Err(self.hung()),
+        if self.stall().is_some() {
+            return Err(self.hung());
+        }
+        match &locked(&self.health).failure {
+            Some((at, error)) if at.elapsed() < FAILED_FOR => Err(error.clone()),
             _ => Ok(()),
         }
     }
@@ -225,6 +262,24 @@ impl Spool {
         let sent = self.jobs().as_ref()?.send(job);
         sent.map_err(|_| "the thread of the spool has ended")?;
         Ok(receiver)
+    }
+
+    /// Saves a recording for the operator. The spool never deletes that file.
+    pub(crate) async fn save_wav(&self, name: &str, audio: &Mixdown) -> io::Result<PathBuf> {
+        let threads = DirectoryThreads::of(&self.path);
+        let (directory, bytes) = (self.path.clone(), WAV_HEADER + audio.bytes);
+        let prepared = threads
+            .clone()
+            .run(move || prepare_for_file(&directory, bytes));
+        prepared.await??;
+
+        let path = self.path.join(format!("{name}.wav"));
+        let file = OpenFile::create(path.clone(), 0o600).await?;
+        if let Err(error) = file.write(audio.wav()).await {
+            threads.clean_up(move || drop(fs::remove_file(path)));
+            return Err(error);
+        }
+        Ok(path)
     }
 
     pub(crate) async fn execute(&self, request: Request) -> Outcome {

@@ -18,12 +18,11 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use serde::{Deserialize, Serialize};
 
-use super::directory::END_TOLERANCE;
-use super::members::Spools;
-use super::{Request, Response, call_key};
+use super::members::{Spools, spooling_members};
+use super::{END_TOLERANCE, Request, Response, call_key, split_key};
 
 /// The slots that are read at once: 5 s, or 80 kB.
-const BLOCK_SLOTS: u64 = 250;
+pub(super) const BLOCK_SLOTS: u64 = 250;
 /// Copies whose ends differ by no more than this many slots count as equally long: 200 ms.
 const SAME_EXTENT: u64 = 10;
 /// The most groups of a [`Place`].
@@ -31,7 +30,7 @@ const GROUPS_MAX: usize = 16;
 const PLACE_SCHEME: &str = "spool:";
 
 /// The members that have recorded a call. Those of one *group* did so at the same time, so any one
-/// of them has that part.
+/// of them has that part. A member whose partner is being replaced is a group of its own.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Place(Vec<Vec<NodeId>>);
 
@@ -58,28 +57,52 @@ impl Place {
         text.strip_prefix(PLACE_SCHEME).map(serde_json::from_str)
     }
 
-    /// Asks its members for their copies of a call's recording.
+    /// Finds the copies of a call's recording. All members are asked, because any may have a piece.
     pub(crate) async fn find(&self, spools: &Arc<Spools>, call: CallId, number: u32) -> Copies {
-        let mut members = self.0.concat();
+        let recorders = self.0.concat();
+        let mut members = recorders.clone();
+        members.extend(spools.view().iter().flat_map(|view| spooling_members(view)));
         members.dyn_sort();
         members.dedup();
 
         let key = call_key(call, number);
         let found = Copies::find(spools, members, vec![key.clone()]).await;
         let mut copies = found.select(|other| other == key);
+        // An owner that has failed or was cut off may have opened a recorder that the call does not
+        // know. That has missed the pauses, so its copy is only deleted.
+        for found in copies.keys.values_mut() {
+            found.copies.retain(|copy| recorders.contains(&copy.origin));
+        }
         // A member that does not respond has a copy to delete even if no other has one.
         copies.keys.entry(key).or_default();
         copies
     }
 
-    /// Returns why a part of the recording cannot be read, if no member of a group has responded.
+    /// Returns the groups of which no copy has been listed.
+    fn groups_without_copy(&self, copies: &Copies) -> impl Iterator<Item = &Vec<NodeId>> {
+        let groups = self.0.iter();
+        groups.filter(|group| !group.iter().any(|member| copies.is_from(*member)))
+    }
+
+    /// Returns why a part of the recording cannot be read, if a member that has not responded may
+    /// have the only copy.
     pub(crate) fn missing_part(&self, copies: &Copies) -> Option<String> {
-        self.0.iter().find_map(|group| {
-            let errors = group
-                .iter()
-                .map(|member| copies.failed.get(member).cloned());
-            Some(errors.collect::<Option<Vec<_>>>()?.join("; "))
-        })
+        let mut members = self.groups_without_copy(copies).flatten();
+        let recorder = members.find_map(|member| copies.failed.get(member));
+
+        // A recorder that has stopped may have passed its audio to any member.
+        let lacks_audio = copies.slots().is_none() || self.has_lost_start(copies);
+        let other = copies.failed.values().next().filter(|_| lacks_audio);
+        recorder.or(other).cloned()
+    }
+
+    /// Returns whether the members that have recorded the start no longer have it. A group without
+    /// a copy does not show that, because it may have recorded before this recording began.
+    pub(crate) fn has_lost_start(&self, copies: &Copies) -> bool {
+        let starts_late = copies
+            .slots()
+            .is_some_and(|slots| slots.start > SAME_EXTENT);
+        starts_late && self.groups_without_copy(copies).next().is_some()
     }
 }
 
@@ -87,6 +110,9 @@ impl Place {
 #[derive(Clone)]
 struct MemberCopy {
     member: NodeId,
+    /// Its key at that member, and the member that has recorded it. A piece has others than a copy.
+    key: String,
+    origin: NodeId,
     slots: Range<u64>,
 }
 
@@ -132,6 +158,8 @@ impl Format {
 pub(crate) struct Copies {
     spools: Arc<Spools>,
     keys: BTreeMap<String, KeyCopies>,
+    /// The members that have responded.
+    responded: Vec<NodeId>,
     /// The members that have not responded, with the reason.
     pub(crate) failed: BTreeMap<NodeId, String>,
 }
@@ -147,6 +175,7 @@ impl Copies {
         let outcomes = join_all(members.iter().map(list)).await;
 
         let mut keys = BTreeMap::<String, KeyCopies>::new();
+        let mut responded = Vec::new();
         let mut failed = BTreeMap::new();
         for (member, outcome) in members.into_iter().zip(outcomes) {
             let extents = match outcome {
@@ -157,13 +186,19 @@ impl Copies {
                     continue;
                 }
             };
+            responded.push(member);
             for extent in extents {
-                let key = keys.entry(extent.key).or_default();
-                let slots = extent.slots;
+                let (recording, origin) = split_key(&extent.key);
+                let key = keys.entry(recording.to_owned()).or_default();
                 if extent.is_delivered {
-                    key.delivered_end = key.delivered_end.max(Some(slots.end));
+                    key.delivered_end = key.delivered_end.max(Some(extent.slots.end));
                 } else {
-                    key.copies.push(MemberCopy { member, slots });
+                    key.copies.push(MemberCopy {
+                        member,
+                        key: extent.key,
+                        origin: origin.unwrap_or(member),
+                        slots: extent.slots,
+                    });
                 }
             }
         }
@@ -183,12 +218,28 @@ impl Copies {
         Self {
             spools: spools.clone(),
             keys,
+            responded,
             failed,
         }
     }
 
     pub(crate) fn keys(&self) -> impl Iterator<Item = &str> {
         self.keys.keys().map(String::as_str)
+    }
+
+    /// Returns the slots that a copy spans, or that have been delivered.
+    pub(super) fn covered_slots(&self) -> Vec<Range<u64>> {
+        let mut covered = Vec::new();
+        for key in self.keys.values() {
+            covered.extend(key.copies.iter().map(|copy| copy.slots.clone()));
+            covered.extend(key.delivered_end.map(|end| 0..end));
+        }
+        covered
+    }
+
+    fn is_from(&self, member: NodeId) -> bool {
+        let mut copies = self.keys.values().flat_map(|key| &key.copies);
+        copies.any(|copy| copy.origin == member)
     }
 
     /// Returns the copies of the keys that match.
@@ -209,7 +260,14 @@ impl Copies {
         let spans = keys
             .flat_map(|key| &key.copies)
             .map(|copy| copy.slots.clone());
-        let span = spans.reduce(|all, next| all.start.min(next.start)..all.end.max(next.end))?;
+        let (empty, spans): (Vec<_>, Vec<_>) = spans.partition(Range::is_empty);
+
+        // An empty copy only shows that the recording exists, unless that has been delivered.
+        let is_new = self.keys.values().all(|key| key.delivered_end.is_none());
+        let join =
+            |all: Range<u64>, next: Range<u64>| all.start.min(next.start)..all.end.max(next.end);
+        let span = spans.into_iter().reduce(join);
+        let span = span.or(empty.into_iter().next().filter(|_| is_new))?;
         Some(span.start..span.end.min(span.start + RECORDING_MAX_MS / FRAME_MS))
     }
 
@@ -228,7 +286,7 @@ impl Copies {
                 continue;
             };
             let request = Request::Read {
-                key: key.to_owned(),
+                key: copy.key.clone(),
                 slots: first..lacking.last().unwrap_or(first) + 1,
             };
 
@@ -299,7 +357,7 @@ impl Copies {
             .await;
     }
 
-    /// Deletes each key up to its `end_of`, also at the members that have not responded.
+    /// Deletes each key up to its `end_of`, at all members that were asked.
     async fn delete(&self, end_of: fn(&KeyCopies) -> u64) {
         let mut deletions = Vec::new();
         for (key, found) in &self.keys {
@@ -309,8 +367,8 @@ impl Copies {
                 self.spools
                     .queue_deletion(*member, Request::Delete { key, end });
             }
-            let members = found.copies.iter().map(|copy| copy.member);
-            deletions.extend(members.map(|member| self.spools.delete(member, key.clone(), end)));
+            let delete = |member: &NodeId| self.spools.delete(*member, key.clone(), end);
+            deletions.extend(self.responded.iter().map(delete));
         }
         join_all(deletions).await;
     }

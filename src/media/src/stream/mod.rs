@@ -29,6 +29,7 @@ use std::sync::{Arc, Weak};
 use async_trait::async_trait;
 use bytes::Bytes;
 use callring_proto::base::ids::{CallId, NodeId};
+use callring_runtime::util::Stall;
 use callring_webhooks::member_paths::{Indirect, forward};
 use callring_webhooks::{RemoteApp, RemoteApps, StreamCapacity};
 
@@ -43,8 +44,8 @@ pub(crate) use crate::conference::client::leave;
 use crate::conference::host::RoomHost;
 use crate::engine::Engines;
 use crate::prompt::PromptCache;
-use crate::spool::Request;
 use crate::spool::members::Spools;
+use crate::spool::{Request, handover};
 
 /// A node's state for audio streams, both as their host and as the owner of their calls.
 pub struct Streams {
@@ -83,6 +84,11 @@ impl Streams {
         streams
     }
 
+    /// Returns the directory of the spool if it hangs.
+    pub fn hanging_spool(&self) -> Option<Stall> {
+        self.spools.local.stall()
+    }
+
     /// Writes the audio that the recorders still hold. A node calls it just before it exits.
     pub async fn flush_recordings(&self) {
         if self.engines.0.is_empty() {
@@ -94,6 +100,15 @@ impl Streams {
         // Requests are executed in order, so this one waits for the writes.
         if let Err(error) = spool.execute(Request::List(Vec::new())).await {
             tracing::warn!(%error, "cannot write the end of the recordings");
+        }
+    }
+
+    /// Ends this member's recorders, and passes the audio that only it has to other members. A
+    /// draining node calls it just before it exits.
+    pub async fn hand_over_recordings(&self) {
+        if !self.engines.0.is_empty() {
+            self.flush_recordings().await;
+            handover::hand_over(self.spools.clone()).await;
         }
     }
 

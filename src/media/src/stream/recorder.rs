@@ -104,16 +104,24 @@ impl Recording {
             self.buffer
                 .on_packet(from, source.kind, packet, &arrival_ms);
         }
+        self.include_pause();
         true
     }
 
+    /// Extends the file to the present if that is in a pause. Time alone does not do so, because a
+    /// recorder that has been replaced gets neither packets nor the end of its pause.
+    fn include_pause(&mut self) {
+        if self.activity == RecordingActivity::Paused {
+            self.buffer.extend_to(self.length_ms);
+        }
+    }
+
     fn advance(&mut self, elapsed_ms: u64) {
-        let before = self.length_ms;
         if self.activity != RecordingActivity::Skipping {
-            self.length_ms = (before + elapsed_ms).min(RECORDING_MAX_MS);
+            self.length_ms = (self.length_ms + elapsed_ms).min(RECORDING_MAX_MS);
         }
         if self.activity != RecordingActivity::Running {
-            self.buffer.on_paused(&(before..self.length_ms));
+            self.buffer.on_paused(self.length_ms);
         }
     }
 }
@@ -214,6 +222,10 @@ impl Recorder {
 
     fn apply(&mut self, spool: &Spool, update: &RecorderUpdate) -> Result<(), String> {
         self.version = update.version;
+        for recording in &mut self.recordings {
+            recording.include_pause();
+        }
+
         let search_at = self.search_at.unwrap_or(Instant::now() + ALONE_INTERVAL);
         self.search_at = update.is_alone.then_some(search_at);
 
@@ -325,6 +337,8 @@ impl Recorder {
 struct Table {
     by_token: HashMap<u64, Arc<Mutex<Recorder>>>,
     tokens: HashMap<CallId, u64>,
+    /// Whether the node is about to exit, and opens no further recorder.
+    is_closed: bool,
 }
 
 /// The recorders of this member. They do not count as streams.
@@ -366,9 +380,12 @@ impl Recorders {
     /// Writes the rest of a recorder's audio and removes it. `cause` is the error that ends it.
     fn close(&self, spool: &Spool, recorder: &mut Recorder, cause: Result<(), String>) {
         let finished = recorder.finish(spool, |_| true);
-        if let Err(error) = cause.and(finished) {
-            let error = format!("cannot record: {error}");
-            recorder.app.recording_failed(recorder.call, &error);
+        match cause.and(finished) {
+            Ok(()) => recorder.app.recorder_succeeded(recorder.opened_at),
+            Err(error) => {
+                let error = format!("cannot record: {error}");
+                recorder.app.recorder_failed(recorder.call, &error);
+            }
         }
 
         let mut table = locked(&self.0);
@@ -379,6 +396,7 @@ impl Recorders {
 
     /// Closes all recorders, before the node exits.
     pub(super) fn close_all(&self, spool: &Spool) {
+        locked(&self.0).is_closed = true;
         let all = Vec::from_iter(locked(&self.0).by_token.values().cloned());
         for recorder in all {
             let mut recorder = locked(&recorder);
@@ -399,6 +417,9 @@ impl Recorders {
         }
 
         let app = streams.apps.app(&update.app).ok_or(NO_APP)?;
+        if table.is_closed {
+            return Err("the node is stopping".to_owned());
+        }
         if table.by_token.len() >= RECORDERS_MAX {
             return Err(format!("the node already records {RECORDERS_MAX} calls"));
         }

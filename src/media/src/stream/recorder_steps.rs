@@ -57,6 +57,10 @@ impl StoredRecorders {
         self.place.encode()
     }
 
+    fn hosts(&self) -> Vec<NodeId> {
+        Vec::from_iter(self.recorders.iter().map(|recorder| recorder.handle.host))
+    }
+
     /// Returns the sources of each recording at each recorder.
     fn sources(&self, table: &LineTable) -> Vec<Vec<RecordedSource>> {
         let mut all = Vec::new();
@@ -177,7 +181,7 @@ impl<'a> RecorderSteps<'a> {
         }
 
         let statuses = self.send_to_all(table).await;
-        self.stored.recorders.clear();
+        let previous = std::mem::take(&mut self.stored.recorders);
         for (handle, status) in statuses {
             handle.stop_monitoring(self.hosts);
             if let Some(status) = status {
@@ -189,6 +193,7 @@ impl<'a> RecorderSteps<'a> {
             return Ok(());
         }
 
+        let survivors = self.stored.hosts();
         let view = self.hosts.spools.view()?;
         let mut error = None;
         for host in candidates(&view, self.call.position) {
@@ -204,8 +209,15 @@ impl<'a> RecorderSteps<'a> {
         }
 
         self.progress.clear();
-        let hosts = self.stored.recorders.iter().map(|other| other.handle.host);
-        self.stored.place.add(hosts.collect());
+        let has_lost_one = previous.iter().any(|before| {
+            let mut recorders = self.stored.recorders.iter();
+            !recorders.any(|now| now.handle == before.handle)
+        });
+        if has_lost_one {
+            // Only they have the audio between that loss and the start of the replacement.
+            self.stored.place.add(survivors);
+        }
+        self.stored.place.add(self.stored.hosts());
         match error {
             Some(reason) if self.stored.recorders.is_empty() => Err(reason),
             _ => Ok(()),

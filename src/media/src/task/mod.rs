@@ -25,7 +25,7 @@ use callring_apps::media_commands::{
 use callring_apps::speech::TRANSCRIBE;
 use callring_proto::app::{BoxError, TaskRun};
 use callring_runtime::tasks::Tasks;
-use callring_runtime::util::spawn_blocking;
+use callring_runtime::util::DirectoryThreads;
 use callring_webhooks::{RemoteApp, RemoteApps};
 
 use self::memo::Memo;
@@ -542,15 +542,15 @@ impl<'a> StepRun<'a> {
         let sources = recording.selection(self.options.line, has_prompts);
 
         let detector = self.runner.silence.clone();
-        let measure = move || {
-            let silence = detector.measure(&pcap, &sources, Instant::now());
-            silence.map_err(|error| format!("cannot read {}: {error}", pcap.display()))
-        };
-        let silence = spawn_blocking(measure)
+        let path = pcap.clone();
+        let measure = move || detector.measure(&path, &sources, Instant::now());
+        let measured = DirectoryThreads::of_file(&pcap)
+            .run(measure)
             .await
-            .map_err(|error| error.to_string())
-            .flatten()
-            .map_err(MediaError::Refused)?;
+            .flatten();
+        let silence = measured.map_err(|error| {
+            MediaError::Refused(format!("cannot read {}: {error}", pcap.display()))
+        })?;
 
         let ms = silence.as_millis();
         Ok(StepResult::Silent(ms.try_into().unwrap_or(u32::MAX)))
@@ -595,7 +595,7 @@ impl<'a> StepRun<'a> {
     fn report_recording_error(&self, error: &MediaError) {
         let app = self.runner.apps.app(&self.request.app);
         if let (Some(app), MediaError::Refused(reason)) = (app, error) {
-            app.recording_failed(self.run.key, &format!("cannot record: {reason}"));
+            app.recorder_failed(self.run.key, &format!("cannot record: {reason}"));
         }
     }
 

@@ -4,10 +4,8 @@
 //! deletes the copies. A member that takes the call over may repeat the task.
 
 use std::collections::{BTreeSet, HashMap};
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::PathBuf;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -16,26 +14,26 @@ use callring_apps::media_commands::{RecordingDelivery, RecordingSource};
 use callring_apps::routing::template::percent_encode;
 use callring_proto::app::{BoxError, TaskRun};
 use callring_proto::base::ids::CallId;
-use callring_proto::cluster::view::{MemberState, Role};
-use callring_runtime::http::{chunks, describe_response};
-use callring_runtime::util::{locked, spawn_blocking};
+use callring_proto::cluster::view::MemberState;
+use callring_runtime::http::describe_response;
+use callring_runtime::util::locked;
 use callring_stream::FRAME_MS;
 use callring_twiml::{RecordingName, Track};
 use callring_webhooks::audio::mixdown::Mixdown;
 use callring_webhooks::audio::pcm::{self, WAV_HEADER};
 use callring_webhooks::{RemoteApp, RemoteApps};
 use hyper::StatusCode;
-use tokio::sync::Semaphore;
+use tokio::time::timeout;
 
 use crate::engine::Engines;
 use crate::engine_files::rooms::RoomFile;
 use crate::engine_files::upload::{PcapPart, SavedAudio};
-use crate::spool::members::Spools;
+use crate::spool::members::{Spools, spooling_members};
 use crate::spool::reader::{Copies, Format, Place};
 use crate::spool::{self, COPIES};
 
-/// The most uploads whose pcap files are measured at once.
-const MEASURING_MAX: usize = 64;
+/// A post is reported once it has taken this fraction of its time limit.
+const SLOW_POST_DIVISOR: u32 = 8;
 /// The wait before a conference room's copies are read, so that the member that mixes the room can
 /// write its last audio.
 const FLUSH_TIME: Duration = Duration::from_secs(1);
@@ -49,7 +47,7 @@ pub(super) fn track_of(app: &RemoteApp, name: &str) -> Track {
     name.map_or(Track::Both, |name| name.track)
 }
 
-fn warn_if_not_deleted(call: CallId, result: Result<(), String>) {
+fn warn_if_not_deleted(call: CallId, result: io::Result<()>) {
     if let Err(error) = result {
         tracing::warn!(key = %call, %error, "cannot delete a delivered recording");
     }
@@ -60,7 +58,6 @@ pub(crate) struct RecordingUploader {
     engines: Engines,
     apps: Arc<RemoteApps>,
     spools: Arc<Spools>,
-    measuring: Semaphore,
     /// Since when each upload, by its call and number, has waited for members.
     waiting_since: Mutex<HashMap<(CallId, u32), Instant>>,
 }
@@ -72,6 +69,8 @@ struct Upload<'a> {
     key: &'a str,
     /// `None` for the recording of a call.
     conference: Option<RecordedConference<'a>>,
+    /// Whether it is saved for the operator instead, because its call has given up.
+    is_abandoned: bool,
 }
 
 /// Identifies one recording of a conference.
@@ -82,22 +81,12 @@ struct RecordedConference<'a> {
     index: u32,
 }
 
-impl<'a> Upload<'a> {
-    const fn of_call(key: &'a str) -> Self {
-        Self {
-            key,
-            conference: None,
-        }
-    }
-}
-
 impl RecordingUploader {
     pub(crate) fn new(engines: Engines, apps: Arc<RemoteApps>, spools: Arc<Spools>) -> Self {
         Self {
             engines,
             apps,
             spools,
-            measuring: Semaphore::const_new(MEASURING_MAX),
             waiting_since: Mutex::default(),
         }
     }
@@ -113,8 +102,7 @@ impl RecordingUploader {
 
         let bytes = if let Some(ids) = delivery.place.strip_prefix(ROOM_SCHEME) {
             let ids = serde_json::from_str(ids)?;
-            self.upload_room(&run, &delivery, ids, source.finished)
-                .await?;
+            self.upload_room(&run, &delivery, ids, &source).await?;
             0
         } else if let Some(place) = Place::decode(&delivery.place) {
             self.upload_spooled(&run, &delivery, &source, &place?, format)
@@ -167,13 +155,17 @@ impl RecordingUploader {
             _ if copies.is_delivered() => None,
             (None, Some(reason)) => return Err(format!("cannot read it: {reason}").into()),
             (None, None) => {
-                let error = "no member has the recording; it was delivered or never written";
+                let error = "no member has the recording: its spools are lost, or it was delivered before they restarted";
                 self.app(delivery)?.recording_failed(run.key, &error);
                 None
             }
             (Some(slots), missing) => {
                 if let Some(reason) = missing {
                     self.await_members(run, delivery, &reason)?;
+                } else if place.has_lost_start(&copies) {
+                    let error = "the recording is delivered without its start, which its members \
+                                 no longer have in their spools";
+                    self.app(delivery)?.recording_failed(run.key, &error);
                 }
                 Some(slots)
             }
@@ -186,7 +178,7 @@ impl RecordingUploader {
             bytes = audio.bytes;
         }
         // A transcription reads the copies, and deletes them.
-        if !source.is_transcribed {
+        if !source.is_transcribed || source.is_abandoned {
             copies.delete_all().await;
         }
         Ok(bytes)
@@ -200,7 +192,6 @@ impl RecordingUploader {
         source: &RecordingSource,
         format: Format,
     ) -> Result<u64, BoxError> {
-        let permit = self.measuring.acquire().await;
         let part = PcapPart::open(
             &self.engines,
             delivery,
@@ -212,12 +203,12 @@ impl RecordingUploader {
             tracing::warn!(key = %run.key, "the recording was already delivered or deleted");
             return Ok(0);
         };
-        drop(permit);
 
         self.deliver_call(run, delivery, source, &part.audio)
             .await?;
+        let is_needed = source.is_transcribed && !source.is_abandoned;
         let has_recogniser = self.app(delivery)?.config.speech.has_recogniser();
-        if source.is_transcribed && has_recogniser && !delivery.place.is_empty() {
+        if is_needed && has_recogniser && !delivery.place.is_empty() {
             let saved =
                 SavedAudio::locate(&self.engines, &delivery.place, run.key, delivery.number)?;
             saved.save(&part.audio).await?;
@@ -240,8 +231,12 @@ impl RecordingUploader {
             return Ok(());
         }
         let key = format!("{}-{}", run.key, delivery.number);
-        self.store_or_post(run, delivery, Upload::of_call(&key), audio)
-            .await
+        let upload = Upload {
+            key: &key,
+            conference: None,
+            is_abandoned: source.is_abandoned,
+        };
+        self.store_or_post(run, delivery, upload, audio).await
     }
 
     /// Asks all members for their copies of the conference with these IDs.
@@ -252,13 +247,8 @@ impl RecordingUploader {
         ids: &[u64],
     ) -> Result<Copies, BoxError> {
         let view = self.spools.view()?;
-        let members = view
-            .members()
-            .iter()
-            .filter(|member| member.meta.role == Role::Member && !member.meta.is_release_0_1());
-        let members = Vec::from_iter(members.map(|member| member.id.node));
         let prefixes = ids.iter().copied().map(spool::room_prefix).collect();
-        let copies = Copies::find(&self.spools, members, prefixes).await;
+        let copies = Copies::find(&self.spools, spooling_members(&view), prefixes).await;
 
         // Members that are known to be gone cannot be waited for, because it is unknown whether
         // they have had the room.
@@ -274,19 +264,19 @@ impl RecordingUploader {
         Ok(copies)
     }
 
-    /// Uploads each recording of the conference with these IDs that has audio. `finished` is set if
-    /// the room continues, and limits the upload to that many recordings from the start.
+    /// Uploads each recording of the conference with these IDs that has audio. If the room
+    /// continues, only its finished recordings are uploaded.
     async fn upload_room(
         &self,
         run: &TaskRun,
         delivery: &RecordingDelivery,
         ids: Vec<u64>,
-        finished: Option<u32>,
+        source: &RecordingSource,
     ) -> Result<(), BoxError> {
         let Some(id) = ids.iter().min().map(|id| format!("{id:016x}")) else {
             return Ok(());
         };
-        let is_finished = |index: &u32| finished.is_none_or(|finished| *index < finished);
+        let is_finished = |index: &u32| source.finished.is_none_or(|finished| *index < finished);
         tokio::time::sleep(FLUSH_TIME).await;
 
         let listed = match self.engines.recording_dir() {
@@ -318,6 +308,7 @@ impl RecordingUploader {
                 let upload = Upload {
                     key: &key,
                     conference: Some(RecordedConference { id: &id, index }),
+                    is_abandoned: source.is_abandoned,
                 };
                 let audio = copies.mix(slots, Format::MONO);
                 self.store_or_post(run, delivery, upload, &audio).await?;
@@ -340,6 +331,10 @@ impl RecordingUploader {
         audio: &Mixdown,
     ) -> Result<(), BoxError> {
         let app = self.app(delivery)?;
+        if upload.is_abandoned {
+            let reason = "its upload has failed for `legless_s`";
+            return self.save(app, run.key, upload, audio, reason).await;
+        }
         let Some(twiml) = &app.twiml else {
             return self.post_to_url(app, run, delivery, upload, audio).await;
         };
@@ -383,10 +378,24 @@ impl RecordingUploader {
             headers.push(("callring-conference", conference.id));
         }
 
-        let response = app
-            .outlet
-            .post_recording(url, upload.key, &headers, audio)
-            .await?;
+        let limit = run.task.timeout;
+        let mut post = pin!(
+            app.outlet
+                .post_recording(url, upload.key, &headers, audio, limit)
+        );
+        // The status names a server that hangs long before the time limit.
+        let slow_after = limit / SLOW_POST_DIVISOR;
+        let response = match timeout(slow_after, &mut post).await {
+            Ok(response) => response?,
+            Err(_) => {
+                let error = format!(
+                    "not accepted after {} s; still waiting",
+                    slow_after.as_secs()
+                );
+                app.recording_failed(run.key, &error);
+                post.await?
+            }
+        };
         if response.status().is_success() {
             return Ok(());
         }
@@ -396,29 +405,29 @@ impl RecordingUploader {
             return Err(error.into());
         }
 
-        let saved = self.spools.local.path().join(format!("{}.wav", upload.key));
-        let size = WAV_HEADER + audio.bytes;
-        let file = saved.display().to_string();
-        let written = save(saved, audio).await;
-        written.map_err(|cause| format!("{error}; cannot save it as {file}: {cause}"))?;
+        let reason = format!("raise the server's size limit: {error}");
+        self.save(app, run.key, upload, audio, &reason).await
+    }
+
+    /// Saves the WAV file of a recording that cannot be delivered, and reports that.
+    async fn save(
+        &self,
+        app: &RemoteApp,
+        call: CallId,
+        upload: Upload<'_>,
+        audio: &Mixdown,
+        reason: &str,
+    ) -> Result<(), BoxError> {
+        let saved = self.spools.local.save_wav(upload.key, audio).await;
+        let file =
+            saved.map_err(|error| format!("cannot save it in the spool: {error}; {reason}"))?;
 
         let error = format!(
-            "the recording of {size} bytes is saved as {file} and is not sent again; raise the \
-             server's size limit: {error}"
+            "the recording of {} bytes is saved as {} and is not sent again; {reason}",
+            WAV_HEADER + audio.bytes,
+            file.display()
         );
-        app.recording_failed(run.key, &error);
+        app.recording_failed(call, &error);
         Ok(())
     }
-}
-
-/// Saves a WAV file in the directory of the spool.
-async fn save(path: PathBuf, audio: &Mixdown) -> io::Result<()> {
-    let create = move || {
-        path.parent().map_or(Ok(()), spool::prepare)?;
-        let mut options = File::options();
-        options.write(true).create(true).truncate(true).mode(0o600);
-        options.open(path)
-    };
-    let file = chunks::write(audio.wav(), spawn_blocking(create).await??).await?;
-    spawn_blocking(move || file.sync_all()).await?
 }

@@ -1,22 +1,25 @@
-//! Transcribes a recording after its upload, one part in each task.
+//! Transcribes a recording, one part in each task.
 //!
 //! Long audio is cut at a quiet moment, so that no word is split. Each task returns the offset of
 //! the next part, which the call passes to the next task. A last task without an offset deletes the
 //! audio.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use callring_apps::speech::{NO_RECOGNISER, TranscribedPart, TranscriptionJob};
 use callring_proto::app::{BoxError, TaskRun};
 use callring_proto::base::ids::CallId;
-use callring_runtime::http::chunks;
+use callring_runtime::http::{Backoff, Retries, chunks};
 use callring_stream::StoredFrame;
 use callring_webhooks::RemoteApp;
 use callring_webhooks::audio::pcm::RATE;
 use callring_webhooks::speech::recogniser::Clip;
+use tokio::time::sleep;
 
 use super::recording::track_of;
 use crate::engine_files::upload::SavedAudio;
+use crate::spool::members::Spools;
 use crate::spool::reader::{Copies, Format, Place};
 use crate::stream::Streams;
 
@@ -30,6 +33,13 @@ const CUT_UNTIL: usize = 120 * SECOND;
 const WINDOW: usize = SECOND / 5;
 /// A window is silent up to this mean amplitude, which is about -56 dBFS.
 const SILENCE_MAX: usize = 40;
+/// For how long the audio of a part is read again while a member that has it does not respond. The
+/// call's CDR waits meanwhile.
+const MEMBER_WAIT: Duration = Duration::from_secs(30);
+const MEMBER_BACKOFF: Backoff = Backoff {
+    first: Duration::from_millis(250),
+    max: Duration::from_secs(2),
+};
 
 fn loudness(window: &[i16]) -> usize {
     window
@@ -39,27 +49,66 @@ fn loudness(window: &[i16]) -> usize {
         / WINDOW
 }
 
+/// A recording in the members' spools.
+struct SpooledAudio {
+    spools: Arc<Spools>,
+    place: Place,
+    call: CallId,
+    number: u32,
+    format: Format,
+}
+
+impl SpooledAudio {
+    async fn find(&self) -> Copies {
+        self.place.find(&self.spools, self.call, self.number).await
+    }
+
+    async fn read_from(&self, copies: &Copies, offset: u64) -> Result<Vec<i16>, BoxError> {
+        let end = copies.slots().ok_or("no member has the recording")?.end;
+        let first = offset / StoredFrame::SAMPLES as u64;
+        let count = (PART_MAX / StoredFrame::SAMPLES + 1) as u64;
+        let audio = copies.mix(first..end.min(first + count), self.format);
+        let bytes = chunks::collect(audio.samples(), usize::MAX).await?;
+        let samples = bytes.as_chunks().0.iter().copied();
+        Ok(samples.map(i16::from_le_bytes).collect())
+    }
+
+    /// Finds the copies again after a failure, because their member may just have died. After
+    /// [`MEMBER_WAIT`], a part that cannot be reached is silence.
+    async fn read(&self, offset: u64) -> Result<Vec<i16>, BoxError> {
+        let mut retries = Retries::lasting(MEMBER_WAIT, MEMBER_BACKOFF);
+        while let Some(pause) = retries.next_pause(None) {
+            let copies = self.find().await;
+            if self.place.missing_part(&copies).is_none() {
+                let read = self.read_from(&copies, offset).await;
+                if read.is_ok() || copies.slots().is_none() {
+                    return read;
+                }
+            }
+            sleep(pause).await;
+        }
+
+        let copies = self.find().await;
+        if let Some(reason) = self.place.missing_part(&copies) {
+            tracing::warn!(key = %self.call, reason, "a transcript lacks a part of the audio");
+        }
+        self.read_from(&copies, offset).await
+    }
+}
+
 /// Where the audio of a job is.
 enum Audio {
-    Spooled(Copies, Format),
+    Spooled(SpooledAudio),
     Saved(SavedAudio),
 }
 
 impl Audio {
     /// Returns the samples from this one on. They exceed [`PART_MAX`] unless the audio ends before.
     async fn read(&self, offset: u64) -> Result<Vec<i16>, BoxError> {
-        let (copies, format) = match self {
-            Self::Spooled(copies, format) => (copies, *format),
-            Self::Saved(saved) => return Ok(saved.read(offset, PART_MAX + 1).await?),
-        };
-
-        let end = copies.slots().ok_or("no member has the recording")?.end;
-        let first = offset / StoredFrame::SAMPLES as u64;
-        let count = (PART_MAX / StoredFrame::SAMPLES + 1) as u64;
-        let audio = copies.mix(first..end.min(first + count), format);
-        let bytes = chunks::collect(audio.samples(), usize::MAX).await?;
-        let samples = bytes.as_chunks().0.iter().copied();
-        Ok(samples.map(i16::from_le_bytes).collect())
+        match self {
+            Self::Spooled(spooled) => spooled.read(offset).await,
+            Self::Saved(saved) => Ok(saved.read(offset, PART_MAX + 1).await?),
+        }
     }
 }
 
@@ -130,11 +179,16 @@ pub(crate) async fn run(streams: Arc<Streams>, run: TaskRun) -> Result<Vec<u8>, 
     }
 
     let audio = match Place::decode(&job.place).transpose()? {
-        Some(place) => {
-            let copies = place.find(&streams.spools, run.key, job.number).await;
-            let track = track_of(app, &job.name);
-            Audio::Spooled(copies, Format { channels: 1, track })
-        }
+        Some(place) => Audio::Spooled(SpooledAudio {
+            spools: streams.spools.clone(),
+            place,
+            call: run.key,
+            number: job.number,
+            format: Format {
+                channels: 1,
+                track: track_of(app, &job.name),
+            },
+        }),
         None => Audio::Saved(SavedAudio::locate(
             &streams.engines,
             &job.place,
@@ -148,7 +202,7 @@ pub(crate) async fn run(streams: Arc<Streams>, run: TaskRun) -> Result<Vec<u8>, 
             Ok(transcribed) => part = transcribed,
             Err(error) => part.error = Some(error),
         },
-        Audio::Spooled(copies, _) => copies.delete_all().await,
+        Audio::Spooled(spooled) => spooled.find().await.delete_all().await,
         Audio::Saved(saved) => {
             if let Err(error) = saved.delete().await {
                 tracing::warn!(key = %run.key, %error, "cannot delete a transcribed recording");

@@ -11,47 +11,48 @@ use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Frame, Incoming};
 use tokio::time::timeout;
 
-use crate::util::spawn_blocking;
+use crate::util::{DirectoryThreads, spawn_blocking};
 
-/// The size of a chunk that is read from a file or a pipe.
+/// The size of a chunk that is read from a pipe.
 const CHUNK_BYTES: usize = 64 * 1024;
 /// A response fails if its server sends nothing for this long.
 const STALL_TIME: Duration = Duration::from_secs(60);
 
 /// A stream of bytes, which ends at its first error.
 pub type Chunks = BoxStream<'static, io::Result<Bytes>>;
+type BlockingChunks = Box<dyn Iterator<Item = io::Result<Bytes>> + Send>;
 
 /// Returns the stream of one chunk.
 pub fn of(bytes: impl Into<Bytes>) -> Chunks {
     stream::iter([Ok(bytes.into())]).boxed()
 }
 
-/// Turns an iterator that may block into a stream. Each chunk is fetched on a blocking thread when
-/// it is needed.
-pub fn of_blocking(source: Box<dyn Iterator<Item = io::Result<Bytes>> + Send>) -> Chunks {
-    let next = |mut source: Box<dyn Iterator<Item = io::Result<Bytes>> + Send>| async move {
-        let (chunk, source) = spawn_blocking(move || (source.next(), source)).await?;
-        Ok(chunk.transpose()?.map(|chunk| (chunk, source)))
+/// Turns an iterator that reads files into a stream. Each chunk is fetched on one of their
+/// directory's threads when it is needed.
+pub fn of_files(threads: DirectoryThreads, source: BlockingChunks) -> Chunks {
+    let next = move |mut source: BlockingChunks| {
+        let fetch = threads.clone().run(move || (source.next(), source));
+        async move {
+            let (chunk, source) = fetch.await?;
+            Ok(chunk.transpose()?.map(|chunk| (chunk, source)))
+        }
     };
     stream::try_unfold(source, next).boxed()
 }
 
-/// Reads a file or a pipe.
-pub fn of_reader(mut reader: Box<dyn Read + Send>) -> Chunks {
-    of_blocking(Box::new(std::iter::from_fn(move || {
+/// Reads a pipe.
+pub fn of_reader(reader: Box<dyn Read + Send>) -> Chunks {
+    let read = |mut reader: Box<dyn Read + Send>| {
         let mut chunk = Vec::with_capacity(CHUNK_BYTES);
-        match (&mut reader)
-            .take(CHUNK_BYTES as u64)
-            .read_to_end(&mut chunk)
-        {
-            Ok(0) => None,
-            Ok(_) => Some(Ok(chunk.into())),
-            Err(error) => Some(Err(error)),
-        }
-    })))
+        let mut limited = (&mut reader).take(CHUNK_BYTES as u64);
+        let length = limited.read_to_end(&mut chunk)?;
+        Ok((length > 0).then(|| (chunk.into(), reader)))
+    };
+    let next = move |reader| async move { spawn_blocking(move || read(reader)).await? };
+    stream::try_unfold(reader, next).boxed()
 }
 
-/// Writes all chunks to a file or a pipe, and returns the writer.
+/// Writes all chunks to a pipe, and returns the writer.
 pub async fn write<W: Write + Send + 'static>(mut chunks: Chunks, mut to: W) -> io::Result<W> {
     while let Some(chunk) = chunks.try_next().await? {
         to = spawn_blocking(move || to.write_all(&chunk).map(|()| to)).await??;

@@ -10,6 +10,8 @@ mod connect;
 mod error;
 #[cfg(feature = "server")]
 mod one_shot;
+#[cfg(feature = "server")]
+mod open_file;
 mod proxy;
 mod response;
 mod retry;
@@ -33,6 +35,7 @@ pub use self::url::Url;
 #[cfg(feature = "server")]
 pub use self::{
     client::{Content, tls_config_trusting},
+    open_file::OpenFile,
     proxy::ProxyRule,
     settings::{HttpSettings, UrlSettings},
 };

@@ -77,6 +77,8 @@ impl ServiceKind {
 pub struct Service {
     pub(crate) kind: ServiceKind,
     pub(super) target: Arc<str>,
+    /// The subject of the sentence that describes a failure.
+    description: &'static str,
     /// Invalid responses are tracked apart from failed requests, because the request that brings an
     /// invalid response has succeeded.
     is_invalid_response: bool,
@@ -96,7 +98,16 @@ impl Service {
         Self {
             kind,
             target: printable(&target, TARGET_CHARS_MAX).into(),
+            description: kind.name_and_description().1,
             is_invalid_response: false,
+        }
+    }
+
+    /// Returns a service of the same kind and target, whose failures are described differently.
+    pub fn described_as(self, description: &'static str) -> Self {
+        Self {
+            description,
+            ..self
         }
     }
 
@@ -108,7 +119,7 @@ impl Service {
 
     /// Returns a sentence, without its full stop, that names the target once.
     pub(super) fn describe(&self, error: &str) -> String {
-        let (_, description) = self.kind.name_and_description();
+        let description = self.description;
         let target = &*self.target;
 
         if self.is_invalid_response && self.kind == ServiceKind::Stream {

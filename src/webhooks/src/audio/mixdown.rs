@@ -11,12 +11,14 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::fs::File;
+use std::future::ready;
 use std::io::{self, BufReader, Read, Seek as _};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use callring_runtime::http::chunks::{self, Chunks};
+use callring_runtime::util::DirectoryThreads;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 
@@ -59,21 +61,6 @@ fn silence(count: usize) -> impl Iterator<Item = io::Result<Vec<i16>>> {
 }
 
 impl Mixdown {
-    /// Measures the audio that each call of `blocks` returns from its start. This blocks.
-    fn new(channels: u8, blocks: Box<dyn Fn() -> Blocks + Send + Sync>) -> io::Result<Self> {
-        let count: usize = blocks()
-            .map(|block| block.map(|samples| samples.len()))
-            .sum::<io::Result<_>>()?;
-
-        Ok(Self {
-            channels,
-            bytes: 2 * count.min(SAMPLES_MAX * usize::from(channels)) as u64,
-            encoded: Box::new(move || {
-                chunks::of_blocking(Box::new(blocks().map(|block| block.map(encode))))
-            }),
-        })
-    }
-
     /// Returns the audio that each call of `blocks` produces, with this many samples per channel.
     pub fn of_stream(
         channels: u8,
@@ -89,8 +76,9 @@ impl Mixdown {
 
     /// Mixes the selected audio of an engine's consecutive files, with silence for the pauses
     /// before and after it. With two channels, the first has what the selected UA sends, and the
-    /// second what it receives.
-    pub fn of_pcaps(
+    /// second what it receives. The files are read on these `threads`.
+    pub async fn of_pcaps(
+        threads: DirectoryThreads,
         files: Vec<(Arc<File>, Selection)>,
         channels: u8,
         pauses_ms: [u64; 2],
@@ -108,17 +96,28 @@ impl Mixdown {
             let mixer = PcapMixer::new(Box::new(opened), channels.into());
             Box::new(silence(before).chain(mixer).chain(silence(after)))
         };
-        Self::new(channels, Box::new(blocks))
+        let read = move || {
+            let encoded = blocks().map(|block| block.map(encode));
+            chunks::of_files(threads.clone(), Box::new(encoded))
+        };
+
+        let count = |bytes: usize, chunk: Bytes| ready(Ok(bytes + chunk.len()));
+        let bytes = read().try_fold(0, count).await?;
+        Ok(Self {
+            channels,
+            bytes: bytes.min(2 * SAMPLES_MAX * usize::from(channels)) as u64,
+            encoded: Box::new(read),
+        })
     }
 
     #[cfg(test)]
     pub(crate) fn of_samples(samples: &[i16]) -> Self {
-        let samples = samples.to_vec();
-        Self::new(
-            1,
-            Box::new(move || Box::new([Ok(samples.clone())].into_iter())),
-        )
-        .unwrap()
+        let encoded = encode(samples.to_vec());
+        Self {
+            channels: 1,
+            bytes: encoded.len() as u64,
+            encoded: Box::new(move || chunks::of(encoded.clone())),
+        }
     }
 
     /// Returns exactly `bytes` of samples in little endian, although a file may have grown.

@@ -174,7 +174,8 @@ impl Twiml {
         let open = |storage| {
             let storage = Storage::new(storage, client.clone(), errors.clone())
                 .map_err(|error| error.to_string())?;
-            let service = Service::new(ServiceKind::Recording, &settings.name);
+            let service = Service::new(ServiceKind::Recording, &settings.name)
+                .described_as("the archive of calls and recordings");
             Ok::<_, String>(Archive::new(
                 storage,
                 &settings.account_sid,

@@ -239,4 +239,6 @@ pub struct RecordingSource {
     pub is_transcribed: bool,
     /// The length of a spooled recording, by the call's clock.
     pub length_ms: u64,
+    /// Whether the call has given up the upload. The task then saves the file on its node.
+    pub is_abandoned: bool,
 }

@@ -1,9 +1,13 @@
 //! A recording that members spool keeps its number, and is uploaded once, whatever happens to it.
 
+use std::time::Duration;
+
 use callring_apps::media_commands::RecordingActivity::{Paused, Running};
 use callring_apps::media_commands::{
     DELIVER_RECORDING, MediaEvent, RECORDER_LINE, RecordingActivity, RecordingDelivery,
 };
+use callring_apps::remote::Settings;
+use callring_apps::speech::{TRANSCRIBE, TranscriptionJob};
 use callring_proto::app::Method::Invite;
 use callring_proto::app::{EndedBy, Reason};
 use callring_testkit::{CALLER, OFFER};
@@ -12,7 +16,11 @@ use serde_json::{Value, json};
 use super::fixture::{AppFixture, settings};
 
 fn answered(commands: Value) -> AppFixture {
-    let mut app = AppFixture::with_cdrs(settings(true));
+    answered_with(settings(true), commands)
+}
+
+fn answered_with(settings: Settings, commands: Value) -> AppFixture {
+    let mut app = AppFixture::with_cdrs(settings);
     app.spooled = Some(Vec::new());
     app.shard.caller("INVITE", 1, "", OFFER);
     app.on("incoming", commands);
@@ -121,4 +129,63 @@ fn cdr_does_not_wait_for_an_upload() {
 
     assert!(upload.is_some());
     assert_eq!(app.shard.cdr().outcome, Reason::Hangup.by(EndedBy::Caller));
+}
+
+/// Ends a call whose recording is to be transcribed.
+fn transcribed() -> AppFixture {
+    let mut app = answered(json!([{"record": {"transcribe": true}}]));
+    app.bye();
+    app.expect_event("recorded");
+    app.expect_event("left");
+    app
+}
+
+#[test]
+fn transcript_follows_a_fast_upload() {
+    let mut app = transcribed();
+    app.pass_ms(4_000);
+    assert!(app.take(TRANSCRIBE).is_none());
+
+    assert_eq!(uploads(&mut app).len(), 1);
+    assert!(app.take(TRANSCRIBE).is_some());
+}
+
+#[test]
+fn transcript_and_cdr_overtake_a_slow_upload_whose_audio_stays() {
+    let mut app = transcribed();
+    app.pass(5);
+    let transcription = app.take(TRANSCRIBE).unwrap();
+    app.finish_with(&transcription, json!({"text": "one"}).to_string().into());
+    app.expect_event("transcribed text=one last=true");
+    app.expect_event("over");
+    assert_eq!(app.shard.cdr().outcome, Reason::Hangup.by(EndedBy::Caller));
+    assert!(app.take(TRANSCRIBE).is_none());
+
+    assert_eq!(uploads(&mut app).len(), 1);
+    let deletion = app.take(TRANSCRIBE).unwrap();
+    let job: TranscriptionJob = serde_json::from_slice(&deletion.task.payload).unwrap();
+    assert_eq!(job.offset, None);
+}
+
+#[test]
+fn upload_that_outlasts_its_call_is_saved_instead() {
+    let settings = Settings {
+        legless: Duration::from_secs(10),
+        ..settings(true)
+    };
+    let mut app = answered_with(settings, json!([{"record": {}}]));
+    app.bye();
+    let is_abandoned = |app: &mut AppFixture| {
+        let run = app.take(DELIVER_RECORDING).unwrap();
+        let (_, source) = RecordingDelivery::decode_with_source(&run.task.payload).unwrap();
+        source.is_abandoned
+    };
+    assert!(!is_abandoned(&mut app));
+    for event in ["recorded", "left", "over"] {
+        app.expect_event(event);
+    }
+
+    app.pass_ms(60_000);
+    assert!(is_abandoned(&mut app));
+    assert_eq!(app.event(), Value::Null);
 }

@@ -283,7 +283,7 @@ mod tests {
             engine: 6,
             file: "f".into(),
             sources: vec![address(2_014)],
-            lines: BTreeMap::from([(1, address(2_016))]),
+            lines: vec![(1, address(2_016))],
             side_streams: from_json(
                 json!({"prompts": [[1, address(2_018)]], "bot_hops": [address(2_020)]}),
             ),

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::super::storage::{KEYS_MAX, Result};
 use super::{Archive, CONCURRENT_REQUESTS, Kind};
@@ -88,6 +88,7 @@ impl Archive {
             self.report(&error);
             sleep(RETRY_INTERVAL).await;
         }
+        self.errors.succeeded(&self.service, Instant::now());
         self.is_indexed.send_replace(true);
     }
 

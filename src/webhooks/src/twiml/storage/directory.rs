@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::Bytes;
+use callring_runtime::http::OpenFile;
 use callring_runtime::http::chunks::{self, Chunks};
 use callring_runtime::util::{DirectoryThreads, spawn_blocking};
 
-use super::open_file::OpenFile;
 use super::walk::Walk;
 use super::{Keys, Result, StorageError, nesting};
 

@@ -4,7 +4,6 @@
 pub(super) mod config;
 mod directory;
 mod nesting;
-mod open_file;
 mod s3;
 mod walk;
 
