@@ -18,7 +18,7 @@ jobs:
           store-faults-5, random-faults, interop, releases, engines,
           fuzz, features, connections-1, connections-2, vip-service,
           crowds, applications, power-cuts, soak, capacity, schedules, two-nodes-1, two-nodes-2,
-          three-nodes, five-nodes-1, five-nodes-2
+          three-nodes, five-nodes-1, five-nodes-2, recordings
         ]
     steps:
       - uses: actions/checkout@v4

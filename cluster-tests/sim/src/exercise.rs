@@ -80,6 +80,8 @@ exercise! {
     updates 0 "updates of TwiML calls",
     utterances 0 "recognised utterances",
     listeners_replaced 0 "replaced listeners of speech",
+    spooled_uploads 0 "uploads of recordings from the members",
+    recorders_replaced 0 "recorders that were replaced",
     transcripts 0 "transcribed parts of recordings",
     pbx_registrations 0 "registrations at a PBX",
     pbx_resubscriptions 0 "subscriptions that were moved to another PBX",

@@ -60,6 +60,7 @@ import planned_stops
 import prompts
 import readiness
 import recipes
+import recording_faults
 import recordings
 import recovery
 import redials
@@ -103,6 +104,7 @@ SCENES.update(speech.SCENES)
 SCENES.update({**diagnoses.SCENES, **shell_calls.SCENES})
 SCENES.update(monitoring.SCENES)
 SCENES.update(recordings.SCENES)
+SCENES.update(recording_faults.SCENES)
 SCENES.update(dev_phone.SCENES)
 SCENES.update(screens.SCENES)
 SCENES.update(torture.SCENES)

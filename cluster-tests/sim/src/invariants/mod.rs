@@ -56,6 +56,8 @@ pub enum Invariant {
     OneStream,
     /// The application gets whole sentences, also after the faults, and the text of each recording.
     WholeSpeech,
+    /// Each recording that members have begun is uploaded as one file, after its end.
+    OneRecording,
     /// The caller of a farm stays connected to exactly one server.
     OneServer,
     /// The run has exercised its workload.

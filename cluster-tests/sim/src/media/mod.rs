@@ -2,12 +2,14 @@
 //! to a bot (SIP.md S12), speech (S12.1), or conference rooms (S15).
 //!
 //! The applications' state machines are the product's. The runtime's side, which is the media task,
-//! the engine monitor and the stream hosts, is modelled here, and the engine in `callring-testkit`.
+//! the engine monitor, the stream hosts and the recorders, is modelled here, and the engine in
+//! `callring-testkit`.
 
 mod application;
 mod bot;
 mod engine_monitor;
 pub(crate) mod process;
+mod recorders;
 mod rooms;
 pub(crate) mod sessions;
 mod speech;
@@ -114,6 +116,7 @@ impl MediaCalls {
                 return Err("the caller sends to a port that no engine has".to_owned());
             };
 
+            self.tasks.recorders.check_copies(env, key)?;
             match self.kind {
                 WorkloadKind::Streams => check_stream(&actual, &self.streams.bot.streams_of(key)),
                 WorkloadKind::Speech => self.speech.check_progress(key, env.now),
@@ -334,6 +337,7 @@ impl Workload for MediaCalls {
     fn on_control_response(&mut self, env: &mut Env, ask: u64, response: ControlResponse) {
         if let ControlResponse::Signal(outcome) = response {
             self.streams.on_signal_outcome(env, ask, &outcome);
+            self.tasks.recorders.on_signal_outcome(ask, &outcome);
             if let (Some(twiml), Ok(())) = (&mut self.webhook.twiml, outcome) {
                 env.exercise.updates += u64::from(twiml.on_accepted(ask));
             }
@@ -362,6 +366,7 @@ impl Workload for MediaCalls {
     fn finish(&mut self, env: &mut Env) {
         self.phones.finish(env);
         self.checks.finish(env, &self.tasks);
+        self.tasks.recorders.finish(env);
         let leaked = self
             .streams
             .hosted()

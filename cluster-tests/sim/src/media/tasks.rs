@@ -18,6 +18,7 @@ use rand::RngExt as _;
 
 use super::engine_monitor::EngineMonitor;
 use super::process::Process;
+use super::recorders::{self, Recorders};
 use super::streams::Streams;
 use crate::cluster::env::{Env, Event};
 use crate::combined::script::fault_time;
@@ -30,6 +31,7 @@ pub(crate) const TASK_TIMER: usize = usize::MAX - 1;
 #[derive(Default)]
 pub(crate) struct MediaTasks {
     pub(crate) engines: MediaEngines,
+    pub(super) recorders: Recorders,
     /// When the live engine dies, and the calls must move to the next.
     engine_dies_at: Option<Instant>,
     /// The tasks that have not reached an engine, each with its earliest time.
@@ -74,7 +76,10 @@ impl MediaTasks {
                 postcard::to_stdvec(&(0_usize, success))
             }
             CONNECT_BOT => postcard::to_stdvec(&success),
-            DELIVER_RECORDING => postcard::to_stdvec(&0_u32),
+            DELIVER_RECORDING => {
+                self.recorders.on_upload(env, run);
+                postcard::to_stdvec(&0_u32)
+            }
             _ => return false,
         };
         let process = Process::at(env, node).expect("the node has an output");
@@ -91,6 +96,7 @@ impl MediaTasks {
             self.engines.live += 1;
         }
 
+        self.recorders.on_tick(env);
         self.queued.retain(|(_, process, _)| process.is_alive(env));
         self.monitors.retain(|process, _| process.is_alive(env));
         for (process, monitor) in &mut self.monitors {
@@ -164,10 +170,19 @@ impl MediaTasks {
 
         *highest = run.epoch.max(*highest);
         engines.set_time(env.now);
-        let response = match run.task.name == MEDIA_STEP {
+        let mut response = match run.task.name == MEDIA_STEP {
             true => engines.step(&run, &mut streams.client(env, process, run.key)),
             false => engines.relay(&run),
         };
+        if run.task.name == MEDIA_STEP
+            && let Some(count) = self.recorders.on_step(env, process, &run)
+        {
+            streams.report.spool_place = Some(recorders::PLACE.to_owned());
+            // The end of the last recording does not depend on the engine.
+            if count == 0 {
+                response.result = StepResult::Nothing;
+            }
+        }
         if engines.has(run.key) || response.result == StepResult::Lost {
             monitor.own.insert(run.key);
         } else {

@@ -69,6 +69,10 @@ fn application_gets_whole_sentences_and_each_transcript() {
     let total = run_clean(WorkloadKind::Speech, &[(FaultKind::Unplug, 0..6)]);
     let has_results = total.utterances > 500 && total.transcripts > 50;
     assert!(has_results && total.listeners_replaced > 20, "{total}");
+    assert!(
+        total.spooled_uploads > 20 && total.recorders_replaced > 0,
+        "{total}"
+    );
 }
 
 #[test]

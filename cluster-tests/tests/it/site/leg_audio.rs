@@ -11,6 +11,8 @@ scenarios! {
     "recording-bridge" => recorded_bridge_is_one_file_after_node_and_engine_failures,
     "recording-bot-and-room" => recordings_of_a_bot_and_a_room_survive_an_unplugged_host,
     "recording-privacy" => paused_and_secret_audio_is_never_spooled,
+    "recording-replaced-hosts" => recording_survives_the_replacement_of_every_host,
+    "recording-late-upload" => upload_waits_for_the_only_copy_and_for_retry_after,
     "recording-full-disk" => full_spool_fails_the_recording_and_not_the_call,
 
     mod baresip {
@@ -24,6 +26,16 @@ scenarios! {
 
         mod last_release {
             "audio-upgrade" => room_and_bot_continue_through_a_rolling_upgrade,
+        }
+
+        mod recordings {
+            "recording-steps-killed" => survive_each_killed_node_at_each_step,
+            "recording-steps-unplugged" => survive_each_unplugged_node_at_each_step,
+            "recording-steps-engine" => survive_each_failed_engine_at_each_step,
+
+            mod firewall {
+                "recording-steps-partitioned" => survive_a_partition_at_each_step,
+            }
         }
     }
 }
