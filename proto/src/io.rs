@@ -42,6 +42,7 @@ use callring_base::quota::Ban;
 use callring_base::reason::Outcome;
 use callring_base::task::{TaskOutcome, TaskRun};
 use callring_base::time::{Duration, Instant};
+use callring_base::tls_failure::TlsFailure;
 use callring_cluster::view::View;
 use callring_sip::htdigest::Users;
 pub use control::{
@@ -204,9 +205,26 @@ pub enum FlowEnd {
     ConnectFailed,
     /// Its local address moved to another host. The remote end is not notified.
     Moved,
+    /// Like `ConnectFailed`, because the TLS handshake has failed.
+    TlsFailed(TlsFailure),
 }
 
 impl FlowEnd {
+    /// Returns whether an outbound connection has failed before its server could read a message.
+    #[must_use]
+    pub const fn is_connect_failure(self) -> bool {
+        matches!(self, Self::ConnectFailed | Self::TlsFailed(_))
+    }
+
+    /// Returns the cause of a failed TLS handshake.
+    #[must_use]
+    pub const fn tls_failure(self) -> Option<TlsFailure> {
+        match self {
+            Self::TlsFailed(failure) => Some(failure),
+            _ => None,
+        }
+    }
+
     /// Returns the label used in logs and counters.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
@@ -215,7 +233,7 @@ impl FlowEnd {
             Self::Broken => "broken",
             Self::ProtocolViolation => "misused",
             Self::ClosedLocally => "ours",
-            Self::ConnectFailed => "unreached",
+            Self::ConnectFailed | Self::TlsFailed(_) => "unreached",
             Self::Moved => "moved",
         }
     }

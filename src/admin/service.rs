@@ -230,7 +230,9 @@ impl AdminHandler {
     /// Monitors and reports on the media servers until the returned set is dropped.
     #[must_use]
     pub(crate) fn watch_media(&self, engines: Engines, node: &Node) -> JoinSet<()> {
-        let mut tasks = self.fan_out.media.get_or_init(|| engines).watch(node);
+        let engines = self.fan_out.media.get_or_init(|| engines);
+        let mut tasks = engines.watch(node);
+        callring_media::inactivity::watch(engines, node, &mut tasks);
         tasks.spawn_boxed(callring_media::admin::gossip(self.clone()));
         tasks
     }

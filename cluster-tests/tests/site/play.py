@@ -33,6 +33,7 @@ import containers
 import corners
 import crowds
 import dark
+import dead_endpoints
 import deaths
 import delays
 import dependencies
@@ -116,6 +117,7 @@ SCENES.update({**office_day.SCENES, **pbx_features.SCENES})
 SCENES.update(pbx_phones.SCENES)
 SCENES.update(peer_profiles.SCENES)
 SCENES.update(auto_relay.SCENES)
+SCENES.update(dead_endpoints.SCENES)
 SCENES.update(dark.SCENES)
 SCENES.update(outages.SCENES)
 SCENES.update(upgrades.SCENES)

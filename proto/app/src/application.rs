@@ -11,7 +11,7 @@ use callring_base::{error::BoxError, ids::CallId, peer::PeerRules, task::TaskId}
 use callring_sip::leg::Dial;
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::{call::Call, event::Event};
+use crate::{call::Call, event::Event, inactivity::MediaEndpoint};
 
 /// A call-handling application. A node has one instance of it; all mutable state belongs in the
 /// calls' [`App::State`].
@@ -111,6 +111,14 @@ pub trait App: Send + Sync + 'static {
     #[doc(hidden)]
     fn on_reconciled(&self, state: &mut Self::State) {
         let _ = state;
+    }
+
+    /// Returns the leg whose media a media engine knows as `endpoint`. callring probes that leg if
+    /// its media stops.
+    #[doc(hidden)]
+    fn leg_of_media(&self, state: &Self::State, endpoint: MediaEndpoint) -> Option<crate::LegId> {
+        let _ = (state, endpoint);
+        None
     }
 
     /// Returns the targets that the application would dial if the outgoing leg `leg` were lost. If

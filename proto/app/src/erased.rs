@@ -13,7 +13,7 @@ use callring_base::{error::BoxError, ids::CallId, peer::PeerRules, task::TaskId}
 use callring_sip::{effect::LegId, leg::Dial};
 
 use crate::call::{Call, CallContext, Command};
-use crate::{application::App, event::Event};
+use crate::{application::App, event::Event, inactivity::MediaEndpoint};
 
 /// An error in decoding an application's state from a record.
 #[derive(Debug, thiserror::Error)]
@@ -66,6 +66,11 @@ pub trait AnyApp: Send + Sync {
     fn payload(&self, key: CallId, state: &(dyn Any + Send), id: TaskId) -> Bytes;
     /// See [`App::version`].
     fn version(&self, state: &(dyn Any + Send)) -> Option<String>;
+    /// See [`App::leg_of_media`].
+    #[doc(hidden)]
+    fn leg_of_media(&self, _state: &(dyn Any + Send), _endpoint: MediaEndpoint) -> Option<LegId> {
+        None
+    }
     /// See [`App::redial_targets`].
     fn redial_targets<'s>(
         &self,
@@ -141,6 +146,10 @@ impl<A: App> AnyApp for A {
 
     fn version(&self, state: &(dyn Any + Send)) -> Option<String> {
         App::version(self, state.downcast_ref()?)
+    }
+
+    fn leg_of_media(&self, state: &(dyn Any + Send), endpoint: MediaEndpoint) -> Option<LegId> {
+        App::leg_of_media(self, state.downcast_ref()?, endpoint)
     }
 
     fn redial_targets<'s>(&self, state: &'s (dyn Any + Send), leg: LegId) -> Option<&'s [String]> {

@@ -9,6 +9,8 @@ mod call;
 mod erased;
 mod event;
 #[doc(hidden)]
+pub mod inactivity;
+#[doc(hidden)]
 pub mod internal_dialog;
 #[doc(hidden)]
 pub mod pbx_rules;

@@ -22,6 +22,7 @@ mod call_rate;
 mod counters;
 mod local_domains;
 mod outages;
+mod registrations;
 mod servers;
 mod timed_addresses;
 mod timeouts;
@@ -34,11 +35,12 @@ use callring_base::peer::{AddressSet, PeerName, PeerReport, PeerReportMap, PeerR
 use callring_base::time::{Duration, Instant};
 use callring_sip::dialog::next_hop_of;
 use callring_sip::digest::relay::RecentChallenges;
-use callring_sip::resolve::Target;
+use callring_sip::resolve::{PortSource, ResolvedTarget, Target};
 use callring_sip::uri::Uri;
 
 use self::call_rate::CallRate;
 use self::outages::Outages;
+use self::registrations::Registrations;
 use self::servers::Servers;
 use self::timed_addresses::TimedAddresses;
 use crate::source::Source;
@@ -79,6 +81,7 @@ pub struct PeerTable {
     servers: Servers,
     /// The state from which the active server of a PBX is selected.
     outages: Outages,
+    registrations: Registrations,
     /// The digest challenges from peers' servers that this shard has recently forwarded.
     #[doc(hidden)]
     pub challenges: RecentChallenges,
@@ -116,6 +119,8 @@ struct PeerEntry {
 struct ResolvedAddresses {
     /// The latest DNS result.
     targets: Vec<Target>,
+    /// How many of the first `targets` have the best SRV priority.
+    preferred_count: usize,
     /// Recently returned addresses, and when each was last returned. Many DNS servers return a
     /// different subset each time.
     seen: Vec<(IpAddr, Instant)>,
@@ -325,6 +330,7 @@ impl PeerTable {
             overloaded: TimedAddresses::default(),
             servers: Servers::default(),
             outages: Outages::default(),
+            registrations: Registrations::default(),
             challenges: RecentChallenges::default(),
             local_domains: Vec::new(),
             peers: rules.into_iter().map(PeerEntry::new).collect(),
@@ -556,12 +562,20 @@ impl PeerTable {
 
     /// Stores a DNS result. `peer` is an index into [`PeerTable::all`], and `name` an index into
     /// that peer's host names.
-    pub fn set_found(&mut self, peer: usize, name: usize, targets: Vec<Target>, now: Instant) {
+    pub fn set_found(&mut self, peer: usize, name: usize, found: &[ResolvedTarget], now: Instant) {
         let Some(entry) = self.peers.get_mut(peer) else {
             return;
         };
 
         if let Some(resolved) = entry.resolved.get_mut(name) {
+            let targets = Vec::from_iter(found.iter().map(|found| found.target));
+            let rank = |found: &ResolvedTarget| match found.port_by {
+                PortSource::Srv { priority, .. } => (found.target.transport, priority),
+                _ => (found.target.transport, 0),
+            };
+            let mut ranks = found.chunk_by(|left, right| rank(left) == rank(right));
+
+            resolved.preferred_count = ranks.next().map_or(0, <[_]>::len);
             resolved.remember(&targets, now);
             resolved.targets = targets;
         }
@@ -626,6 +640,11 @@ impl PeerTable {
             self.peers.push(entry);
         }
 
+        self.registrations.retain_servers(|peer| {
+            let index = self.indexes.get(peer);
+            index.is_some_and(|index| self.peers[*index].rules.register.is_some())
+        });
+
         // A removed peer's calls stay counted, in case a later reload adds the peer again.
         let removed = old_entries
             .into_iter()
@@ -653,6 +672,7 @@ impl PeerTable {
     /// Replaces the counts and address health reported by other shards and members.
     pub fn on_reports(&mut self, reports: &PeerReportMap) {
         self.servers.on_reports(reports);
+        self.registrations.on_reports(reports);
         self.overloaded
             .on_report(reports.addresses(AddressSet::Overloaded));
         for entry in &mut self.peers {
@@ -739,6 +759,7 @@ impl PeerTable {
             is_decaying.then(|| now + DECAY_INTERVAL),
             self.overloaded.next_deadline(),
             servers_deadline,
+            self.registrations.report(&mut reports, now),
         ];
         self.next_report = deadlines.into_iter().flatten().min();
 

@@ -6,13 +6,14 @@
 
 use bytes::Bytes;
 use callring_base::flow::FlowId;
+use callring_base::tls_failure::TlsFailure;
 use callring_sip::registrar::Binding;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 /// A parsed signal body. The core handles JSON objects whose only field is `hangup`,
 /// `ended_elsewhere`, `flow_lost` or `phones`. Any other body is parsed as [`Signal::App`], and
-/// goes to the application unless it is [`Signal::MEDIA_STOPPED`].
+/// goes to the application unless it is [`Signal::MEDIA_STOPPED`] or a report of inactivity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Signal {
     /// Ends the call: `{"hangup":{}}`.
@@ -74,6 +75,10 @@ pub struct FlowLost {
     pub hint: u16,
     /// The branch of a request that could not be sent on the connection, if any.
     pub unsaid: Option<String>,
+    /// Why the connection's TLS handshake has failed, if it has. It follows the other fields in the
+    /// body, where 0.1.2 ignores it.
+    #[serde(skip)]
+    pub tls_failure: Option<TlsFailure>,
 }
 
 impl FlowLost {
@@ -82,13 +87,22 @@ impl FlowLost {
     /// Encodes this as a signal's body.
     #[must_use]
     pub fn body(&self) -> Bytes {
-        encode_hex(Self::HEAD, self)
+        match self.tls_failure {
+            Some(failure) => encode_hex(Self::HEAD, &(self, failure)),
+            None => encode_hex(Self::HEAD, self),
+        }
     }
 
     /// Decodes a signal's body. Returns `None` if it is of another kind.
     #[doc(hidden)]
     pub fn read(body: &[u8]) -> Option<Self> {
-        decode_hex(Self::HEAD, body)
+        match decode_hex(Self::HEAD, body) {
+            Some((lost, failure)) => Some(Self {
+                tls_failure: Some(failure),
+                ..lost
+            }),
+            None => decode_hex(Self::HEAD, body),
+        }
     }
 }
 
@@ -118,7 +132,7 @@ impl Phones {
 /// The end of a body whose only field is a hex string.
 const TAIL: &[u8] = br#""}"#;
 
-fn encode_hex(head: &[u8], value: &impl Serialize) -> Bytes {
+pub(crate) fn encode_hex(head: &[u8], value: &impl Serialize) -> Bytes {
     use std::fmt::Write as _;
 
     let mut text = String::new();
@@ -128,7 +142,7 @@ fn encode_hex(head: &[u8], value: &impl Serialize) -> Bytes {
     [head, text.as_bytes(), TAIL].concat().into()
 }
 
-fn decode_hex<T: DeserializeOwned>(head: &[u8], body: &[u8]) -> Option<T> {
+pub(crate) fn decode_hex<T: DeserializeOwned>(head: &[u8], body: &[u8]) -> Option<T> {
     let text = body.strip_prefix(head)?.strip_suffix(TAIL)?;
     let text = std::str::from_utf8(text).ok()?;
     let bytes: Option<Vec<u8>> = text
@@ -152,6 +166,7 @@ mod tests {
             },
             hint: 7,
             unsaid: Some("z9hG4bKx".into()),
+            tls_failure: Some(TlsFailure::Alert(48)),
         };
         assert_eq!(Signal::read(lost.body()), Signal::FlowLost(lost));
         let other = Bytes::from_static(b"{\"flow_lost\":\"0\"}");

@@ -64,6 +64,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use callring_app::inactivity::MediaEndpoint;
 use callring_app::{App, BoxError, Call, Event, LegId, PeerRules, TaskId};
 use callring_base::ids::CallId;
 pub use commands::check_commands;
@@ -188,6 +189,13 @@ impl App for Remote {
 
     fn version(&self, state: &State) -> Option<String> {
         state.app.version.clone()
+    }
+
+    fn leg_of_media(&self, state: &State, endpoint: MediaEndpoint) -> Option<LegId> {
+        let MediaEndpoint::Line(line) = endpoint else {
+            return None;
+        };
+        state.parties[state.parties.by_line(line)?].leg
     }
 
     fn redial_targets<'s>(&self, state: &'s State, leg: LegId) -> Option<&'s [String]> {

@@ -23,4 +23,5 @@ pub mod sort;
 mod stored;
 pub mod task;
 pub mod time;
+pub mod tls_failure;
 pub mod token_bucket;

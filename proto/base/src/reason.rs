@@ -44,8 +44,8 @@ reasons! {
     DurationLimit = "duration_limit", "the call reached the limit on its duration";
     NoResponse = "no_response", "the callee did not respond to the INVITE in time";
     Unreachable = "unreachable",
-        "the target's name did not resolve, it is in a Retry-After period, or the INVITE could \
-         not be sent to it";
+        "the INVITE could not be sent, because of DNS, a failed connection or a Retry-After period";
+    TlsFailed = "tls_failed", "the TLS handshake with the target failed";
     NoRoute = "no_route", "no route matches";
     IncompleteAddress = "incomplete_address",
         "the matching route gives no valid target, From or To for this call";

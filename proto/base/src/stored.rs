@@ -8,9 +8,11 @@
 //! | [`Counter`] | `calls ADDRESS`, `placed ADDRESS`, `turn ROUTE`, `substitute ID ID` | `calls` |
 //! | [`AddressSet`] | one of [`ADDRESS_SETS`] | `down` |
 //! | [`DrainSetting`] | `drain ADDRESS` | `calls`: the version, then two bits for the mode |
+//! | [`RegistrationReport`] | `registration PEER` | `down`: the server; `calls`: 1 after a 403 |
 
 use crate::peer::{
-    AddressSet, Counter, DrainMode, DrainSetting, PeerReport, PeerReportMap, Substitution,
+    AddressSet, Counter, DrainMode, DrainSetting, PeerReport, PeerReportMap, RegistrationReport,
+    Substitution,
 };
 
 /// The name of each address set, after the tab.
@@ -55,6 +57,13 @@ impl PeerReportMap {
                 with_calls(encode_drain(*setting)),
             ));
         }
+        for (peer, registration) in &self.registrations {
+            let report = PeerReport {
+                down: Some(Vec::from_iter(registration.server)),
+                ..with_calls(registration.has_rejected_call.into())
+            };
+            entries.push((format!("\tregistration {peer}"), report));
+        }
         entries
     }
 
@@ -72,6 +81,12 @@ impl PeerReportMap {
             self.counters.insert(counter, report.calls);
         } else if let Some(Ok(server)) = name.strip_prefix("drain ").map(str::parse) {
             self.drains.insert(server, decode_drain(report.calls));
+        } else if let Some(peer) = name.strip_prefix("registration ") {
+            let registration = RegistrationReport {
+                server: report.down.and_then(|servers| servers.first().copied()),
+                has_rejected_call: report.calls > 0,
+            };
+            self.registrations.insert(peer.to_owned(), registration);
         } else if let Some((set, _)) = ADDRESS_SETS.iter().find(|(_, known)| *known == name) {
             self.address_sets
                 .insert(*set, report.down.unwrap_or_default());
@@ -128,6 +143,24 @@ mod tests {
     use std::net::SocketAddr;
 
     use super::*;
+
+    #[test]
+    fn registration_report_round_trips() {
+        for (server, has_rejected_call) in [("192.0.2.1:5060".parse().ok(), false), (None, true)] {
+            let mut sent = PeerReportMap::default();
+            let report = RegistrationReport {
+                server,
+                has_rejected_call,
+            };
+            sent.registrations.insert("a trunk".to_owned(), report);
+
+            let mut received = PeerReportMap::default();
+            for (name, entry) in sent.to_entries() {
+                received.insert_entry(&name, entry);
+            }
+            assert_eq!(received, sent);
+        }
+    }
 
     /// The names and values are those that 0.1.2 gossips.
     #[test]

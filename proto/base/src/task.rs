@@ -289,3 +289,17 @@ pub enum TaskError {
     #[error("the node is running too many tasks")]
     Busy,
 }
+
+impl TaskError {
+    /// Returns the status with which a server has failed an HTTP task. The error of any task
+    /// function is a text, and that of an HTTP task begins with "URL returned STATUS".
+    #[doc(hidden)]
+    #[must_use]
+    pub fn http_status(&self) -> Option<u16> {
+        let Self::Failed(text) = self else {
+            return None;
+        };
+        let (_url, rest) = text.split_once(' ')?;
+        rest.strip_prefix("returned ")?.get(..3)?.parse().ok()
+    }
+}

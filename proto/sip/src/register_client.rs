@@ -233,6 +233,15 @@ impl RegisterClient {
         }
     }
 
+    /// Schedules a refresh at once, because the registrar may have lost the registration.
+    pub fn renew(&mut self, now: Instant) {
+        if matches!(self.state, RegistrationState::Registered(_)) && !self.is_leaving() {
+            // The request may go to another server, at which the nonce is invalid.
+            self.reset_digest();
+            self.due = self.due.min(now);
+        }
+    }
+
     /// Schedules a REGISTER because the registrar is reachable again and may have lost its
     /// bindings. The backoff after a permanent rejection, such as a wrong password, still applies.
     pub fn on_reachable(&mut self, now: Instant) {

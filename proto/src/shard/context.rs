@@ -15,6 +15,7 @@ use callring_base::map::KeyedState;
 use callring_base::quota::Quotas;
 use callring_base::rng::{self, Rng};
 use callring_base::time::{Duration, Instant};
+use callring_base::tls_failure::TlsFailure;
 use callring_cluster::Cluster;
 use callring_cluster::named_record::NamedRecordMerge;
 use callring_cluster::policy::Replication;
@@ -362,6 +363,7 @@ impl ShardContext {
         call: Locator,
         flow: &Flow,
         unsent: Option<String>,
+        tls_failure: Option<TlsFailure>,
         now: Instant,
     ) {
         if let Some(flow) = flow.id() {
@@ -369,6 +371,7 @@ impl ShardContext {
                 flow,
                 hint: call.hint,
                 unsaid: unsent,
+                tls_failure,
             };
             self.send_signal(call.call, lost.body(), now);
         }

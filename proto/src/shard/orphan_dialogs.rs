@@ -250,7 +250,8 @@ impl OrphanDialogs {
         flow: &Flow,
         response: &Message,
     ) -> Option<PreparedBye> {
-        let mut out_flow = cx.flows(key).reply_path(flow)?;
+        let flows = cx.flows(key);
+        let mut out_flow = flows.proven_flow(flow).or_else(|| flows.reply_path(flow))?;
         let call_id = response.call_id();
         let ack_branch = cx.ids.seal_branch(key, call_id);
         let branch = bye_branch(cx, key, call_id);

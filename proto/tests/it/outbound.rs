@@ -8,11 +8,13 @@ mod challenges;
 mod connection_reset;
 mod identity;
 mod outbound_proxy;
+mod registered_server;
 mod retry_after;
 mod trunk;
 mod udp_max;
 
 use callring_proto::base::flow::{Flow, Transport};
+use callring_proto::base::tls_failure::TlsFailure;
 use callring_proto::cluster::policy::ReplicateFrom;
 use callring_proto::cluster::view::{Metadata, Role};
 use callring_proto::io::{FlowEnd, Input};
@@ -149,6 +151,24 @@ fn server_is_avoided_after_an_attempt_to_connect_has_timed_out() {
     world.advance(SECOND * 5);
     let (_, _, flow) = last_request(&world, &Method::Options);
     assert_eq!(flow.remote.port(), 5081);
+}
+
+#[test]
+fn failed_handshake_is_the_reason_only_for_its_own_target() {
+    let refused = FlowEnd::TlsFailed(TlsFailure::Alert(48));
+    for (causes, reason) in [
+        ([FlowEnd::ConnectFailed, refused], "tls_failed"),
+        ([refused, FlowEnd::ConnectFailed], "unreachable"),
+    ] {
+        let mut world = trunk::cluster(&["sip:b@trunk.example;transport=tcp"], |_| {});
+        world.zone = Zone::new(ZONE);
+        trunk::dial(&mut world, 0, "a");
+        for cause in causes {
+            end_flow(&mut world, &Method::Invite, cause, 20);
+        }
+        world.advance(SECOND * 40);
+        assert_eq!(world.ended[0].outcome.reason.code(), reason);
+    }
 }
 
 #[test]

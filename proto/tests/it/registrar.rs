@@ -4,6 +4,7 @@
 mod connection_auth;
 mod device;
 mod directory;
+mod dormant;
 mod events;
 mod guessing;
 mod messages;

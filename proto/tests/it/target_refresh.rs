@@ -368,3 +368,21 @@ fn info_via_another_node_is_no_target_refresh() {
         own_contact(world.last_sent());
     }
 }
+
+/// A NAT or a firewall admits only that address, whatever the UA's Contact has (SIP.md S6).
+#[test]
+fn request_leaves_from_the_address_that_the_ua_last_sent_to() {
+    for is_ingress_alive in [true, false] {
+        let mut world = World::with_scope(Scope::Node, ReplicateFrom::Confirmed);
+        let tag = world.establish(ALLOW_UPDATE);
+        world.send(1, "OPTIONS", "c", 2, "o", &tag);
+        assert_eq!(world.advance(50 * MS), "200 OPTIONS");
+        if !is_ingress_alive {
+            world.crash(1);
+        }
+
+        world.signal_call(0, world.key_of("c"), r#"{"hangup":{}}"#);
+        world.advance(400 * MS);
+        assert_eq!(world.latest("BYE").node, usize::from(is_ingress_alive));
+    }
+}

@@ -4,6 +4,7 @@
 //! - `task` executes one media operation of a call, or relays its SDP through an engine.
 //! - `line` manages the audio connection to each UA of a call that plays or collects audio.
 //! - `prompt` loads prompts and plays them.
+//! - `inactivity` detects endpoints that have stopped sending media.
 //! - In `stream` and `conference`, a node itself exchanges RTP with an engine.
 //! - `spool` stores recordings. `engine_files` does so while a member runs release 0.1.
 //!
@@ -19,6 +20,7 @@ pub mod admin;
 pub mod conference;
 pub mod engine;
 mod engine_files;
+pub mod inactivity;
 mod line;
 pub mod preflight;
 pub mod prompt;

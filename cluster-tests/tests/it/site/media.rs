@@ -8,6 +8,7 @@ scenarios! {
     "sound-profile-relayed" => route_that_always_relays_converts_to_srtp,
     "sound-nat-caller" => caller_behind_nat_is_relayed_by_default,
     "sound-nat-callee" => callee_behind_nat_is_relayed_by_default,
+    "sound-dead-agent" => dead_agent_is_lost_and_muted_agent_stays,
     "sound-rollover" => srtp_endpoint_of_a_long_call_gets_new_keys_on_another_engine,
     "sound-srtp" => srtp_audio_continues_on_another_engine,
     "sound-moves" => recorded_call_survives_engine_drain_and_failure,
@@ -32,6 +33,7 @@ scenarios! {
 
     mod long {
         "full-sound-crowd" => calls_keep_audio_and_dtmf_after_repeated_failures,
+        "full-sound-dead-callee" => relayed_call_ends_after_its_callee_dies,
         "full-sound-waits" => long_application_outage_leads_to_hold_music_and_fallback,
 
         mod baresip {

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use callring_app::inactivity::MediaEndpoint;
 use callring_app::{
     App, Binding, Call, Command, Event, Leg, LegId, PeerRules, Reason, Reply, TaskId, TaskOutcome,
 };
@@ -428,6 +429,10 @@ impl App for AutoRelay {
 
     fn peers(&self) -> Vec<PeerRules> {
         self.b2bua().peers()
+    }
+
+    fn leg_of_media(&self, state: &AutoRelayed, endpoint: MediaEndpoint) -> Option<LegId> {
+        state.b2bua.leg_of_media(endpoint)
     }
 
     fn redial_targets<'s>(&self, state: &'s AutoRelayed, leg: LegId) -> Option<&'s [String]> {

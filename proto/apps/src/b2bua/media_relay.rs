@@ -14,6 +14,7 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
+use callring_app::inactivity::MediaEndpoint;
 use callring_app::{
     App, Binding, Call, Callee, Command, Event, LegId, Message, Method, Reply, Task, TaskId,
     TaskOutcome, TimerId,
@@ -764,6 +765,10 @@ impl App for Relay {
 
     fn name(&self) -> &'static str {
         Self::NAME
+    }
+
+    fn leg_of_media(&self, state: &Relayed, endpoint: MediaEndpoint) -> Option<LegId> {
+        state.b2bua.leg_of_media(endpoint)
     }
 
     fn redial_targets<'s>(&self, state: &'s Relayed, leg: LegId) -> Option<&'s [String]> {

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use callring_app::inactivity::MediaEndpoint;
 use callring_app::{EndedBy, LegId, Message, Reason, Reply, RequestId};
 use callring_base::cdr::CdrTransfer;
 use serde::{Deserialize, Serialize};
@@ -189,6 +190,15 @@ impl State {
     pub(super) fn set_internal_target(&mut self, target: InternalTarget) {
         self.internal_target = Some(Box::new(target));
         self.redial = None;
+    }
+
+    /// See [`callring_app::App::leg_of_media`].
+    pub(super) fn leg_of_media(&self, endpoint: MediaEndpoint) -> Option<LegId> {
+        match endpoint {
+            MediaEndpoint::Caller => Some(self.caller),
+            MediaEndpoint::Callee => self.callee,
+            MediaEndpoint::Line(_) => None,
+        }
     }
 
     /// See [`callring_app::App::redial_targets`].

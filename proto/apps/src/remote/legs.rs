@@ -281,21 +281,6 @@ impl<'a> Legs<'a> {
         }
     }
 
-    /// Tests whether the party's endpoint still has the dialog, with an OPTIONS or else a re-INVITE
-    /// that repeats our SDP. A 481 or a timeout ends the leg (RFC 3261 12.2.1.2).
-    pub(super) fn probe_endpoint(&mut self, party_id: PartyId) {
-        let Some((id, leg)) = self.parties[party_id].leg.zip(self.leg(party_id)) else {
-            return;
-        };
-
-        if leg.allows(&Method::Options) {
-            self.call.at(id).request(Method::Options, Vec::new(), None);
-        } else if self.parties[party_id].is_media_ready() {
-            let sdp = String::from_utf8_lossy(&leg.dialog().session.local);
-            self.parties[party_id].sdp.reoffer(sdp.into_owned());
-        }
-    }
-
     /// Handles the final response to an in-dialog request. `None` means a timeout.
     pub(super) fn on_response(&mut self, party_id: PartyId, mark: u32, response: Option<&Message>) {
         self.on_reinvite_response(party_id, mark, response);

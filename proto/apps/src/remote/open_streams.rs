@@ -51,9 +51,6 @@ struct OpenStream {
     /// call has opened, before a takeover or during a partition. The next step then takes the audio
     /// back.
     reclaims: bool,
-    /// The last [`StreamReport::rtp_timeouts`].
-    #[serde(default, skip_serializing_if = "is_default")]
-    rtp_timeouts: u32,
     /// The last [`StepOptions::attachment`].
     #[serde(default, skip_serializing_if = "is_default")]
     attachment: Option<Attachment>,
@@ -445,7 +442,9 @@ impl OpenStream {
         report: StreamReport,
     ) {
         let Location { party_id, slot } = location;
-        self.on_report(legs, party_id, slot, &report);
+        if let Some(stream) = legs.parties[party_id].stream_mut(slot) {
+            stream.has_ended |= report.has_ended;
+        }
         if let Some(room_report) = report.room {
             conference::on_report(legs, uploads, party_id, slot, room_report);
         }
@@ -476,25 +475,6 @@ impl OpenStream {
             if let Some(report) = report.room {
                 conference::upload_stopped(legs, uploads, &participant, &report);
             }
-        }
-    }
-
-    /// Applies a host's report. If the host has counted a new RTP timeout, an in-dialog request
-    /// tests whether the party's endpoint is still there.
-    fn on_report(
-        &mut self,
-        legs: &mut Legs<'_>,
-        party_id: PartyId,
-        slot: Slot,
-        report: &StreamReport,
-    ) {
-        if let Some(stream) = legs.parties[party_id].stream_mut(slot) {
-            stream.has_ended |= report.has_ended;
-        }
-
-        let before = std::mem::replace(&mut self.rtp_timeouts, report.rtp_timeouts);
-        if report.rtp_timeouts > before {
-            legs.probe_endpoint(party_id);
         }
     }
 

@@ -14,6 +14,7 @@ mod dialling_from_rooms;
 mod encryption;
 mod failed_handlers;
 pub(crate) mod fixture;
+mod inactivity;
 mod legs;
 mod listeners;
 mod loading;

@@ -18,6 +18,8 @@ pub struct PeerReportMap {
     pub address_sets: BTreeMap<AddressSet, Vec<SocketAddr>>,
     /// The operator's drain setting of each server. The greatest wins.
     pub drains: BTreeMap<SocketAddr, DrainSetting>,
+    /// The state of the registration with each peer that has several servers, by the peer's name.
+    pub registrations: BTreeMap<String, RegistrationReport>,
 }
 
 impl PeerReportMap {
@@ -52,7 +54,22 @@ impl PeerReportMap {
             let greatest = self.drains.entry(*server).or_default();
             *greatest = (*greatest).max(*setting);
         }
+        for (name, report) in &other.registrations {
+            let merged = self.registrations.entry(name.clone()).or_default();
+            // Two members are registered only during a handover, and either server takes calls.
+            merged.server = merged.server.max(report.server);
+            merged.has_rejected_call |= report.has_rejected_call;
+        }
     }
+}
+
+/// What is known about the cluster's registration with a peer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RegistrationReport {
+    /// The server that has accepted the registration.
+    pub server: Option<SocketAddr>,
+    /// Whether the peer has just rejected a call with 403.
+    pub has_rejected_call: bool,
 }
 
 /// Merges the reports of several shards or members.

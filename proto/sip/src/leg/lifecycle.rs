@@ -218,7 +218,10 @@ impl ActiveState {
         servers: &ServerTransactions,
         clients: &ClientTransactions,
     ) -> bool {
-        let is_pending = |client: &ClientTx| client.is_open() || client.owes_ack();
+        // A refresh follows a liveness probe that the peer ignores (SIP.md S11.1).
+        let is_pending = |client: &ClientTx| {
+            (client.is_open() && client.label != super::LIVENESS_MARK) || client.owes_ack()
+        };
         let busy = servers.owes_response() || clients.iter().any(is_pending);
 
         // If our Contact was the address of a member that has died, the peer keeps sending its ACK

@@ -84,6 +84,11 @@ use self::responses::{AckTiming, ResponseHandler};
 use self::uac::{RequestWriter, as_body};
 use self::uas::{Handled, RequestHandler};
 pub use crate::capabilities::{ALLOW, EVENTS, SUPPORTED, SUPPORTED_VALUE, package};
+
+/// The mark of a request whose failure does not end the dialog, because its sender also weighs
+/// other evidence (SIP.md S11.1).
+#[doc(hidden)]
+pub const LIVENESS_MARK: u32 = u32::MAX - 2;
 use crate::dialog::offer::Negotiation;
 use crate::dialog::{Dialog, DialogState, has_sdp};
 use crate::effect::{ClientRequestId, Effect, EndCause, Event, Outgoing, OutgoingKind};
@@ -564,7 +569,8 @@ impl Leg {
 
         // While the peer's connection is lost, the request may never have reached it. A timeout
         // then does not end the dialog (FLOWS.md F4.4).
-        let failed = status == 481 || (status == 408 && !self.is_disconnected());
+        let is_failure = status == 481 || (status == 408 && !self.is_disconnected());
+        let failed = is_failure && mark != LIVENESS_MARK;
         // The failure of a subscription does not end the call in its dialog (RFC 5057 5.1).
         let is_event = matches!(method, Method::Notify | Method::Subscribe);
         // An OPTIONS request tests whether the peer still has the call. If it fails, the leg ends

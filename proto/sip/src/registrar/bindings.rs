@@ -14,6 +14,7 @@ use callring_base::task::Task;
 use serde::{Deserialize, Serialize};
 
 use super::at_servers::AtServers;
+use super::dormant::KeptTokens;
 use super::entry::{Contact, EXPIRY_SLACK_MS, Entry, Registered};
 use super::request::{stable_hash, uri_of};
 use crate::resolve::target_of;
@@ -42,6 +43,8 @@ pub struct Bindings {
     #[doc(hidden)]
     #[serde(skip)]
     pub at_servers: AtServers,
+    #[serde(skip)]
+    pub(crate) tokens: KeptTokens,
 }
 
 /// A registered contact and how to reach it.
@@ -55,7 +58,7 @@ pub struct Binding {
     pub uri: String,
     /// The `q` value in thousandths. Higher values are called first.
     pub weight: u16,
-    /// The seconds until the binding expires.
+    /// The seconds until the binding expires. It is 0 if only its push token is still kept.
     pub expires_s: u32,
     /// The Path values of its REGISTER, to be used as the route set (RFC 3327).
     pub routes: Vec<String>,
@@ -86,12 +89,23 @@ impl Binding {
         matches!(status, 430 | 477) || sleeps && matches!(status, 408 | 500 | 503)
     }
 
+    /// Returns this binding as it is listed after its expiry. It has no path to the endpoint.
+    pub(super) fn to_dormant(&self) -> Self {
+        Self {
+            expires_s: 0,
+            is_there: false,
+            routes: Vec::new(),
+            ..self.clone()
+        }
+    }
+
     /// Whether the contact advertises a TCP listening port at its source IP (NAMES.md N16). The
     /// connection's own source port does not count, since the user agent only learnt that from
     /// `rport`.
     #[must_use]
     pub fn listens(&self) -> bool {
-        if self.flow.transport() != Transport::Tcp || self.reg_id.is_some() {
+        // The address of an expired binding may belong to another host by now.
+        if self.flow.transport() != Transport::Tcp || self.reg_id.is_some() || self.expires_s == 0 {
             return false;
         }
 
@@ -190,20 +204,23 @@ impl Bindings {
             is_unreported: self.is_unreported || other.is_unreported,
             dropped_expired: self.dropped_expired || other.dropped_expired,
             at_servers: self.at_servers.max(other.at_servers),
+            tokens: self.tokens.join(other.tokens),
         }
     }
 
     /// Whether merging `other` would add nothing. Entries that are about to expire are ignored.
     #[must_use]
     pub fn has_all(&self, other: &Self) -> bool {
-        other
-            .entries
-            .iter()
-            .filter(|entry| entry.retention_ms > EXPIRY_SLACK_MS)
-            .all(|entry| {
-                let own = self.entries.iter().find(|own| own.id == entry.id);
-                own.is_some_and(|own| own.subsumes(entry))
-            })
+        let has_tokens = other.tokens.is_empty() || self.tokens.has_all(&other.tokens);
+        has_tokens
+            && other
+                .entries
+                .iter()
+                .filter(|entry| entry.retention_ms > EXPIRY_SLACK_MS)
+                .all(|entry| {
+                    let own = self.entries.iter().find(|own| own.id == entry.id);
+                    own.is_some_and(|own| own.subsumes(entry))
+                })
     }
 
     /// Extends every contact to its entry's retention time after a takeover. The previous owner may
@@ -330,10 +347,14 @@ impl Bindings {
     /// Removes all bindings, or those for `uri`, at an operator's request. Returns how many were
     /// removed.
     pub fn unbind(&mut self, uri: Option<&str>) -> usize {
-        self.remove_where(|_, contact| {
+        let tokens = self
+            .tokens
+            .remove_where(|_, binding| uri.is_none_or(|uri| binding.uri == uri));
+        let contacts = self.remove_where(|_, contact| {
             let own = uri_of(&contact.value);
             uri.is_none_or(|uri| own.as_deref() == Some(uri))
-        })
+        });
+        contacts.max(tokens)
     }
 
     /// Whether more than one Call-ID has bindings.

@@ -16,6 +16,7 @@
 #[doc(hidden)]
 pub mod at_servers;
 mod bindings;
+mod dormant;
 pub(crate) mod entry;
 mod gruu;
 // For the same endpoints: the user names and Contact URIs under which the PBX knows them.
@@ -30,6 +31,6 @@ mod update;
 
 pub use bindings::{Binding, Bindings};
 pub use gruu::Callee;
-pub use push::PushParams;
+pub use push::{PushParams, TokenId};
 pub use request::{RegisterRejection, aor_among, aor_in, aor_of, flow_to_bind, screen};
 pub use update::{BindingChange, RegisterPolicy, RegisterResponse, RegistrationLimits};

@@ -1,13 +1,14 @@
 //! The push notification parameters of a Contact (RFC 8599 4.1).
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
+use super::request::stable_hash;
 use crate::header::NameAddr;
 use crate::scan::is_token;
 use crate::uri::{Uri, unescape};
 
 /// The parameters needed to send a push notification to a user agent.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PushParams {
     /// `pn-provider`: the service, such as `apns`, `fcm` or `webpush`.
     pub provider: String,
@@ -17,7 +18,19 @@ pub struct PushParams {
     pub param: Option<String>,
 }
 
+/// Identifies a push token among those of one user. It has 31 bits, so that it fits into the number
+/// of a task.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct TokenId(pub u32);
+
 impl PushParams {
+    /// Returns the ID of the token.
+    #[must_use]
+    pub fn id(&self) -> TokenId {
+        let hash = stable_hash(&(&self.provider, &self.prid));
+        TokenId((hash >> 33) as u32)
+    }
+
     /// Extracts the parameters from a Contact URI. Returns `None` if it does not request push.
     #[must_use]
     pub fn of(uri: &str) -> Option<Self> {

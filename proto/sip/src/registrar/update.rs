@@ -14,6 +14,7 @@ use callring_base::flow::Flow;
 use super::bindings::{Bindings, flow_hash, superseded};
 use super::entry::{Contact, Entry, Registered, TOMBSTONE_MS};
 use super::gruu;
+use super::proxied::is_proxied;
 use super::push::{self, PushParams};
 use super::request::{
     ContactUpdate, Operation, RegisterRejection, RegisterRequest, flow_to_bind, same_uri,
@@ -183,6 +184,11 @@ impl Bindings {
         let fields = after.ok_headers(request, &register, &policy);
         if !policy.proven {
             after.keep_only_longer_expiries(self, register.id);
+        }
+        // A PBX sends no call to a user whose registration there has expired.
+        let keeps_tokens = policy.pushes && policy.proven && !is_proxied(&self.aor);
+        if change == BindingChange::Fresh && keeps_tokens {
+            after.update_tokens(self, &register, policy.rules.contacts);
         }
         if change != BindingChange::None {
             *self = after;

@@ -103,6 +103,13 @@ impl TargetSet {
         true
     }
 
+    /// Makes `target` the first, whether or not it is among the others. No target may have been
+    /// tried yet.
+    pub fn put_first(&mut self, target: Target) {
+        self.targets.retain(|other| *other != target);
+        self.targets.insert(0, target);
+    }
+
     /// Moves the targets that match `last` to the end, so that they are tried last.
     pub fn move_to_end(&mut self, last: impl Fn(&Target) -> bool) {
         // The sort is stable, so both groups keep their order.

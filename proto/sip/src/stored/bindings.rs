@@ -27,6 +27,8 @@ const UNREPORTED: u8 = 1;
 const UNREPORTED_MS: u32 = 86_400_000;
 /// The extension field that holds [`Bindings::at_servers`].
 const AT_SERVERS: Tag = 1;
+/// The extension field that holds the push tokens.
+const TOKENS: Tag = 2;
 
 impl Bindings {
     /// Deserialises bindings that were written `age_ms` ago. Returns `None` for an unknown or
@@ -42,9 +44,11 @@ impl Bindings {
         let (mut bindings, mut suffix) = Suffix::split::<Self>(body).ok()?;
         bindings.is_unreported = suffix.section().ok()? == Some(UNREPORTED);
         CSeqTrailer::read(&mut suffix, &mut bindings.entries).ok()?;
-        let at_servers = suffix.finish().ok()?.get(AT_SERVERS).ok()?;
-        bindings.at_servers = at_servers.unwrap_or_default();
+        let extensions = suffix.finish().ok()?;
+        bindings.at_servers = extensions.get(AT_SERVERS).ok()?.unwrap_or_default();
+        bindings.tokens = extensions.get(TOKENS).ok()?.unwrap_or_default();
 
+        bindings.tokens.age_by(age_ms);
         bindings.at_servers.age_by(age_ms);
         for entry in &mut bindings.entries {
             entry.age_by(age_ms);
@@ -66,7 +70,8 @@ impl Bindings {
             .iter()
             .map(|entry| entry.retention_ms)
             .max()
-            .unwrap_or(0);
+            .unwrap_or(0)
+            .max(self.tokens.retention_ms());
         if self.is_unreported {
             retention_ms = retention_ms.max(UNREPORTED_MS);
         }
@@ -78,9 +83,14 @@ impl Bindings {
         out.push(if self.is_unreported { UNREPORTED } else { 0 });
         CSeqTrailer::write(&self.entries, &mut out);
 
+        let mut extensions = Extensions::default();
         if self.at_servers.version > 0 {
-            let mut extensions = Extensions::default();
             extensions.set(AT_SERVERS, &self.at_servers);
+        }
+        if !self.tokens.is_empty() {
+            extensions.set(TOKENS, &self.tokens);
+        }
+        if !extensions.is_empty() {
             out.extend(extensions.encode());
         }
         Bytes::from(out.into_boxed_slice())

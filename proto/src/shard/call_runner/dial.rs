@@ -14,13 +14,15 @@ use callring_base::time::Instant;
 use callring_sip::call::SipCall;
 use callring_sip::dialog::{next_hop_uri, udp_destination};
 use callring_sip::effect::{EndCause, LegId};
-use callring_sip::leg::{CallError, Dial};
+use callring_sip::leg::{CallError, Dial, DialState};
 use callring_sip::message::Message;
 use callring_sip::resolve::{Target, TargetSet, retry_after};
 
+use super::requests::peer_of_leg;
 use crate::io::Step;
+use crate::shard::call_state::ActiveCall;
 use crate::shard::context::ShardContext;
-use crate::shard::transport::{DnsRequester, DnsResult, usable_first};
+use crate::shard::transport::{DnsRequester, DnsResult, order_targets};
 
 /// When the flow for an outgoing INVITE is selected.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -48,6 +50,8 @@ pub(crate) struct Dialer<'a> {
     pub(super) sip: &'a mut SipCall,
     /// See `ActiveCall::inherited_targets`.
     pub(super) inherited_targets: &'a mut Vec<(String, TargetSet)>,
+    /// The peer of each leg that has one.
+    pub(super) peers: &'a [(LegId, String)],
     pub(super) cx: &'a mut ShardContext,
 }
 
@@ -201,7 +205,10 @@ impl Dialer<'_> {
 
         match found {
             Ok(targets) => {
-                leg.set_targets(usable_first(&targets, &self.cx.peers));
+                let peer = self.peers.iter().find(|(leg, _)| *leg == id);
+                let peer = peer.map(|(_, name)| name.as_str());
+                let hop = leg.uri_to_resolve().unwrap_or_default();
+                leg.set_targets(order_targets(&targets, &self.cx.peers, peer, &hop));
                 Resolution::Resolved
             }
             Err(error) => {
@@ -278,6 +285,26 @@ pub(crate) fn apply_peer_rules(
         FlowSelection::Deferred
     } else {
         FlowSelection::Immediate
+    }
+}
+
+/// Reports a 403 to an initial INVITE, so that the registration with the leg's peer is renewed.
+pub(crate) fn note_forbidden(
+    cx: &mut ShardContext,
+    call: &ActiveCall,
+    response: &Message,
+    now: Instant,
+) {
+    let peer = call.sip.legs().find_map(|(id, leg)| {
+        let address = leg.clients().initial_invite_flow_of(response)?.remote;
+        let host = leg
+            .dial_state()
+            .and_then(DialState::host)
+            .unwrap_or_default();
+        peer_of_leg(cx, &call.peers, id, &host, address)
+    });
+    if let Some(name) = peer.map(|peer| peer.name.clone()) {
+        cx.peers.on_call_forbidden(&name, now);
     }
 }
 

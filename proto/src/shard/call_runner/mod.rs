@@ -31,7 +31,7 @@ use callring_sip::leg::Leg;
 use callring_sip::message::Message;
 
 use self::dial::Dialer;
-pub(crate) use self::dial::{FlowSelection, apply_peer_rules, note_overload};
+pub(crate) use self::dial::{FlowSelection, apply_peer_rules, note_forbidden, note_overload};
 pub(crate) use self::in_dialog_auth::{InDialogAuth, SenderCheck};
 use self::reconnect::FlowRepair;
 use self::requests::RequestSender;
@@ -72,6 +72,7 @@ impl CallRunner<'_> {
             key: self.key,
             sip: &mut self.call.sip,
             inherited_targets: &mut self.call.inherited_targets,
+            peers: &self.call.peers,
             cx: self.cx,
         }
     }

@@ -367,7 +367,7 @@ impl FlowRepair<'_> {
 
         let flows = self.cx.flows(self.key);
         let is_allowed = |target: &Target| is_new_hop || flows.may_connect_back(current, *target);
-        let mut ordered = usable_first(targets, &self.cx.peers);
+        let mut ordered = usable_first(targets.target_set(), &self.cx.peers);
         ordered.move_to_end(|target| !is_allowed(target));
         let target = ordered.target().filter(is_allowed)?;
 
@@ -630,9 +630,13 @@ impl FlowRepair<'_> {
 
     /// Retransmits our BYE, which the UA may not have received.
     pub(crate) fn retransmit_bye(&mut self, id: LegId) {
-        if let Some(leg) = self.sip.leg_mut(id)
-            && let Some(out_flow) = self.cx.flows(self.key).reply_path(&leg.dialog().flow)
-        {
+        let flows = self.cx.flows(self.key);
+        let Some(leg) = self.sip.leg_mut(id) else {
+            return;
+        };
+
+        let flow = &leg.dialog().flow;
+        if let Some(out_flow) = flows.proven_flow(flow).or_else(|| flows.reply_path(flow)) {
             leg.retransmit_bye(&out_flow);
         }
     }

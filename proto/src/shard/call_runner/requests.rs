@@ -430,7 +430,7 @@ impl RequestSender<'_> {
 }
 
 /// Returns the peer that `leg_peers` lists for the leg, or else the one at this host or address.
-fn peer_of_leg<'a>(
+pub(super) fn peer_of_leg<'a>(
     cx: &'a ShardContext,
     leg_peers: &[(LegId, String)],
     id: LegId,

@@ -6,6 +6,7 @@
 
 use callring_app::{Event, InDialogRequest, Leg, LegId, Message, Method, RedialStage};
 use callring_base::time::{Duration, Instant};
+use callring_sip::leg::LIVENESS_MARK;
 
 use super::CallRunner;
 use super::requests::DEFER_TIMEOUT;
@@ -40,6 +41,15 @@ impl CallRunner<'_> {
 
     /// Sends an OPTIONS on a leg. Returns false if it cannot.
     pub(crate) fn probe(&mut self, leg: LegId, now: Instant) -> bool {
+        self.send_options(leg, PROBE_MARK, now)
+    }
+
+    /// Like [`Self::probe`], but a failure of the request does not end the leg.
+    pub(crate) fn probe_liveness(&mut self, leg: LegId, now: Instant) -> bool {
+        self.send_options(leg, LIVENESS_MARK, now)
+    }
+
+    fn send_options(&mut self, leg: LegId, mark: u32, now: Instant) -> bool {
         let request = InDialogRequest {
             method: Method::Options,
             headers: Vec::new(),
@@ -60,7 +70,7 @@ impl CallRunner<'_> {
         }
 
         self.requests()
-            .send_app_request(leg, PROBE_MARK, request, now + DEFER_TIMEOUT, now)
+            .send_app_request(leg, mark, request, now + DEFER_TIMEOUT, now)
             .is_ok()
     }
 
@@ -85,13 +95,17 @@ impl CallRunner<'_> {
     /// Records the result if `event` is that of a probe, and returns whether it is.
     pub(super) fn on_probe_response(&mut self, leg: LegId, event: &Event) -> bool {
         let Event::Response {
-            mark: PROBE_MARK,
+            mark: mark @ (PROBE_MARK | LIVENESS_MARK),
             method: Method::Options,
             message,
         } = event
         else {
             return false;
         };
+
+        if *mark == LIVENESS_MARK {
+            return true;
+        }
 
         let status = message.as_ref().and_then(Message::status);
         let result = match status {

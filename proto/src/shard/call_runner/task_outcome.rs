@@ -4,13 +4,14 @@
 //! failed, and reports one that it gives up. The outcome of a lock's write selects the next write.
 
 use callring_app::shared_record::{LockPhase, decode_outcome};
-use callring_app::{Event, SharedVersion, TaskError, TaskOutcome};
+use callring_app::{Event, HttpRequest, SharedVersion, TaskError, TaskOutcome};
 use callring_base::limits::{FINAL_TASK_ATTEMPTS_MAX, TASK_RETRY_PAUSE_MAX, TASK_RETRY_PAUSE_MIN};
 use callring_base::time::Instant;
 
 use super::CallRunner;
 use crate::io::{Output, Step};
 use crate::shard::call_state::{PendingTask, RejectedTask};
+use crate::shard::registrar::on_call_task_failed;
 use crate::shard::shared_record::write_hash;
 
 /// Whether the shard has room to keep an ended call for a retry.
@@ -35,6 +36,10 @@ impl CallRunner<'_> {
         room: RetryRoom,
         now: Instant,
     ) {
+        if let Err(error) = &outcome {
+            on_call_task_failed(self.cx, &pending.task, error, now);
+        }
+
         let is_awaited = pending.is_awaited() && self.receives_outcomes();
         match outcome {
             Err(_) if !is_awaited && pending.task.is_best_effort => return,
@@ -91,7 +96,9 @@ impl CallRunner<'_> {
         let key = self.call.idempotency_key(self.key, &pending);
         let attempts = pending.failures;
         let error = format!("attempt {attempts} with the idempotency key {key} failed: {error}");
-        self.report_abandoned(pending.task.name, error);
+        let request = HttpRequest::of(&pending.task);
+        let body = request.as_ref().map(|request| &*request.body);
+        self.report_abandoned(pending.task.name, error, body);
         self.note_tasks_changed(now);
     }
 
@@ -139,14 +146,16 @@ impl CallRunner<'_> {
             self.cx.outbox.push(Output::Step(self.key, Box::new(step)));
             self.deliver_call_event(Event::of_task(id, &function, Err(error)), now);
         } else {
-            self.report_abandoned(function, format!("it could not start: {error}"));
+            self.report_abandoned(function, format!("it could not start: {error}"), None);
         }
     }
 
-    /// Reports a task that has failed for good without the application's knowledge.
-    fn report_abandoned(&mut self, function: String, error: String) {
+    /// Reports a task that has failed for good without the application's knowledge. The `body` of
+    /// an HTTP task goes only to the log, so that an operator can repeat the request.
+    fn report_abandoned(&mut self, function: String, error: String, body: Option<&[u8]>) {
+        let body = body.map(String::from_utf8_lossy);
         // Service errors are logged at a limited rate, but each of these may be a lost charge.
-        tracing::warn!(key = %self.key, function, why = error, "giving up a call's task");
+        tracing::warn!(key = %self.key, function, why = error, body = body.as_deref(), "giving up a call's task");
         let step = Step::TaskAbandoned { function, error };
         self.cx.outbox.push(Output::Step(self.key, Box::new(step)));
     }

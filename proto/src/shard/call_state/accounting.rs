@@ -54,6 +54,9 @@ pub(crate) struct Accounting {
     /// This owner has answered the caller, and has not sent that response yet.
     #[serde(skip)]
     pub(crate) is_answer_held: bool,
+    /// Set between a failed TLS handshake and the event of the leg that it has ended.
+    #[serde(skip)]
+    pub(crate) has_tls_failure: bool,
     /// Set once the main leg has ended. Later causes are ignored.
     pub(crate) end: Option<MainLegEnd>,
     /// Set if CDRs are enabled.
@@ -342,6 +345,11 @@ impl Accounting {
         }
     }
 
+    /// Notes that a failed TLS handshake has ended a leg. That leg's event follows at once.
+    pub(crate) fn on_tls_failure(&mut self) {
+        self.has_tls_failure = true;
+    }
+
     /// Notes that the call continues after the loss of the leg `id`.
     pub(crate) fn on_redial(&mut self, id: LegId) {
         self.causes.clear();
@@ -484,8 +492,13 @@ impl Accounting {
         } else if answered && let Some(outcome) = leg_outcome {
             self.note_cause(None, outcome);
         } else if is_transport_failure {
+            let reason = if std::mem::take(&mut self.has_tls_failure) {
+                Reason::TlsFailed
+            } else {
+                Reason::Unreachable
+            };
             // RFC 3261 8.1.3.1: a transport failure counts as a 503.
-            self.note_cause(Some(503), Reason::Unreachable.by(EndedBy::Callring));
+            self.note_cause(Some(503), reason.by(EndedBy::Callring));
         }
     }
 

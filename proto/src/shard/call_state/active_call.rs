@@ -94,6 +94,7 @@ pub(crate) struct ActiveCall {
     pub(crate) dns_failures: InstantCount<u16>,
     /// The legs whose probe has just finished.
     pub(crate) probe_results: Vec<(LegId, ProbeResult)>,
+    pub(crate) liveness_probes: super::LivenessProbes,
 }
 
 /// Counts repetitions during which no time has passed.
@@ -188,6 +189,7 @@ impl ActiveCall {
             faulted: false,
             has_responded: false,
             probes_sent_at: Vec::new(),
+            liveness_probes: super::LivenessProbes::default(),
             request_sent_at: None,
             signal_rejection: None,
             deferred: Vec::new(),

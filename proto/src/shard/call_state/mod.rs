@@ -5,6 +5,7 @@ mod active_call;
 mod anti_amplification;
 mod index_entry;
 mod lingering;
+mod liveness;
 mod lock;
 mod pending_setup;
 mod snapshot;
@@ -19,6 +20,7 @@ pub(crate) use self::index_entry::{IndexEntry, SourceHash};
 #[cfg(test)]
 pub(crate) use self::lingering::Lingering;
 pub(crate) use self::lingering::dialog_hash;
+pub(crate) use self::liveness::{LivenessProbe, LivenessProbes};
 pub(crate) use self::pending_setup::PendingSetup;
 pub(crate) use self::snapshot::{CallSnapshot, SipSnapshot};
 pub(crate) use self::tasks::{PendingTask, RejectedTask, Tasks};

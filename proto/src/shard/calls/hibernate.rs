@@ -84,7 +84,8 @@ impl CallsHandler<'_> {
 
         let next = call.next_deadline();
         let is_due_soon = next.is_some_and(|at| at < now + HIBERNATE_MIN);
-        if is_due_soon || call.send_budget.is_some() {
+        let is_probing = call.liveness_probes.is_open(&call.sip, now);
+        if is_due_soon || is_probing || call.send_budget.is_some() {
             call.index.idle_since = None;
             return Hibernation::Active;
         }

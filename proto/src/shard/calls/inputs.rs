@@ -6,6 +6,7 @@
 //! driven (see [`CallsHandler::drive`]).
 
 use bytes::Bytes;
+use callring_app::inactivity::Inactivity;
 use callring_app::internal_dialog::is_internal;
 use callring_app::{Event, Signal};
 use callring_base::error::{SignalError, SignalRejection};
@@ -205,6 +206,7 @@ impl CallsHandler<'_> {
         };
 
         call.update_send_budget(response, flow);
+        call.liveness_probes.on_response(&call.sip, response);
         if flow.is_stream() {
             let call = &mut *call;
             let cx = &mut *self.cx;
@@ -349,8 +351,20 @@ impl CallsHandler<'_> {
                 runner.cx.trace_step(key, Step::FlowLost);
 
                 runner.dialer().note_timeouts(now);
-                for leg in runner.call.sip.legs_mut() {
+                if let Some(failure) = lost.tls_failure {
+                    runner
+                        .cx
+                        .trace_warning(key, format!("a TLS handshake failed: {failure}"));
+                }
+                for id in runner.call.sip.leg_ids() {
+                    let Some(leg) = runner.call.sip.leg_mut(id) else {
+                        continue;
+                    };
+                    let was_live = leg.ended().is_none();
                     leg.on_flow_lost(lost.flow, lost.unsaid.as_deref(), now);
+                    if lost.tls_failure.is_some() && was_live && leg.ended().is_some() {
+                        runner.call.accounting.on_tls_failure();
+                    }
                 }
             }
             // The registrar has sent the current bindings of a user.
@@ -363,6 +377,10 @@ impl CallsHandler<'_> {
             }
             Signal::App(body) if body == Signal::MEDIA_STOPPED => {
                 self.calls.server_monitor.probe_call(key, now);
+            }
+            Signal::App(body) if let Some(report) = Inactivity::read(&body) => {
+                let is_probing = self.on_inactivity(key, report, now);
+                refusal = (!is_probing).then_some(SignalRejection::Forbidden);
             }
             Signal::App(body) => {
                 runner.call.signal_rejection = None;

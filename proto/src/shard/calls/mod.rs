@@ -9,6 +9,7 @@ mod counts;
 mod ended;
 pub(super) mod final_tasks;
 mod hibernate;
+mod inactivity;
 mod inputs;
 mod refresh_window;
 mod second_refresh;

@@ -110,7 +110,7 @@ impl GivenUpDialogs {
 
 /// Returns whether the servers on this flow may be silent only because its virtual IP has not moved
 /// from a failed member yet.
-fn may_lack_address(cx: &ShardContext, flow: &Flow, now: Instant) -> bool {
+pub(super) fn may_lack_address(cx: &ShardContext, flow: &Flow, now: Instant) -> bool {
     let is_shared = cx
         .transport
         .listener(flow.listener)

@@ -195,7 +195,7 @@ impl ConnectionTable {
 
         let mut unsent = Vec::new();
         let mut waiting = BTreeMap::new();
-        let was_established = cause != FlowEnd::ConnectFailed;
+        let was_established = !cause.is_connect_failure();
         for (id, call) in state.requests {
             match self.transactions.on_disconnect(id, was_established) {
                 DisconnectOutcome::Completed | DisconnectOutcome::Rewrite => {}

@@ -17,7 +17,7 @@ use callring_sip::message::Message;
 use callring_sip::method::Method;
 
 use super::Shard;
-use crate::shard::call_runner::note_overload;
+use crate::shard::call_runner::{note_forbidden, note_overload};
 use crate::shard::common::Trigger;
 use crate::shard::orphan_dialogs::OrphanDialogs;
 
@@ -189,8 +189,10 @@ impl Shard {
         if *response.method() == Method::Invite {
             self.cx.peers.on_invite_response(flow.remote, now);
         }
-        if response.status() == Some(503) {
-            note_overload(&mut self.cx, &call.sip, response, now);
+        match response.status() {
+            Some(403) => note_forbidden(&mut self.cx, call, response, now),
+            Some(503) => note_overload(&mut self.cx, &call.sip, response, now),
+            _ => {}
         }
 
         let leg = call

@@ -654,6 +654,7 @@ impl Shard {
         self.calls.server_monitor.wake(now);
         self.subscriptions.wake(now);
         self.registrar.spares.on_peers_changed(&mut self.cx, now);
+        self.duties.trunks.on_peers_changed(&self.cx, now);
     }
 
     fn poll_peer_reports(&mut self, now: Instant) -> Option<Output> {
@@ -761,7 +762,12 @@ impl Shard {
             }
         }
         for call in self.connections.on_closed(&mut self.cx, flow, cause) {
-            self.report_flow_lost(call, flow, now);
+            let AffectedCall {
+                locator,
+                unsent_branch,
+            } = call;
+            self.cx
+                .report_flow_lost(locator, flow, unsent_branch, cause.tls_failure(), now);
         }
     }
 
@@ -810,7 +816,7 @@ impl Shard {
 
     fn report_flow_lost(&mut self, call: AffectedCall, flow: &Flow, now: Instant) {
         self.cx
-            .report_flow_lost(call.locator, flow, call.unsent_branch, now);
+            .report_flow_lost(call.locator, flow, call.unsent_branch, None, now);
     }
 
     /// Closes a connection, and notifies the owners of its calls.

@@ -127,8 +127,7 @@ impl PeerResolver {
         let uri = &name.uri;
         match found {
             Ok(targets) => {
-                let found = targets.found().iter().map(|found| found.target);
-                peers.set_found(name.peer, name.index, found.collect(), now);
+                peers.set_found(name.peer, name.index, targets.found(), now);
                 name.failing = false;
             }
             Err(error) if !name.failing => {

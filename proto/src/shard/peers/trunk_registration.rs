@@ -8,6 +8,8 @@
 //! connection to the registrar, and *stands in* for the responsible member, by registering once,
 //! if that member cannot know that the connection is new.
 
+use std::net::SocketAddr;
+
 use callring_app::Source;
 use callring_base::error::SignalError;
 use callring_base::flow::Flow;
@@ -15,6 +17,7 @@ use callring_base::ids::{CallId, MemberId};
 use callring_base::limits::T1_X64;
 use callring_base::sort::DynSort as _;
 use callring_base::time::{Duration, Instant};
+use callring_base::tls_failure::TlsFailure;
 use callring_cluster::view::MemberState;
 use callring_sip::locator::Sealer;
 use callring_sip::message::Message;
@@ -29,6 +32,10 @@ use crate::shard::context::ShardContext;
 
 /// How long our Contact stays registered beside the next member's.
 const HANDOVER_OVERLAP: Duration = Duration::from_secs(3);
+
+/// The shortest time between two registrations that a 403 or a failed ping has caused. A 403 may
+/// also mean a barred number.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The body of the control signal that restarts a registration. Its key has only the position of
 /// the peer's name, so it cannot be that of a call.
@@ -63,8 +70,16 @@ struct Trunk {
     pending: Option<PeerRequest>,
     /// The flow of the latest request.
     flow: Option<Flow>,
+    /// Why the handshake of that flow has failed, if it has.
+    tls_failure: Option<TlsFailure>,
     /// When that request was sent.
     last_sent: Option<Instant>,
+    /// The server that has accepted the registration.
+    server: Option<SocketAddr>,
+    /// Whether DNS preferred no other server then. That is false after a failover.
+    was_preferred: bool,
+    /// When a 403 to a call or a failed ping last caused a registration.
+    renewed_at: Option<Instant>,
     /// The index of the peer address in use.
     address_index: usize,
     /// The addresses that have failed in the current attempt.
@@ -119,7 +134,11 @@ impl Trunks {
                 key: CallId::default(),
                 pending: None,
                 flow: None,
+                tls_failure: None,
                 last_sent: None,
+                server: None,
+                was_preferred: false,
+                renewed_at: None,
                 address_index: 0,
                 failures: 0,
                 is_stand_in: false,
@@ -178,6 +197,7 @@ impl Trunks {
                     trunk.stand_in(cx, now);
                 } else if !trunk.is_stand_in || !trunk.may_stand_in(cx) {
                     trunk.leave(cx, now);
+                    trunk.set_server(cx, None, now);
                 }
                 continue;
             }
@@ -203,12 +223,13 @@ impl Trunks {
         now: Instant,
     ) {
         let was_open_at_holder =
-            flow.source().is_some() && !matches!(cause, FlowEnd::ConnectFailed | FlowEnd::Moved);
+            flow.source().is_some() && !cause.is_connect_failure() && cause != FlowEnd::Moved;
 
         for trunk in &mut self.0 {
             if let Some(registrant) = &mut trunk.registrant {
                 if trunk.flow.as_ref().map(Flow::id) == Some(flow.id()) {
                     registrant.on_lost(now);
+                    trunk.tls_failure = cause.tls_failure();
                 }
             } else if was_open_at_holder
                 && trunk.flows(cx).any(|own| own.id() == flow.id())
@@ -251,6 +272,32 @@ impl Trunks {
         }
     }
 
+    /// Registers again with each peer that has rejected a call with 403, or whose server with the
+    /// registration has failed while it has others.
+    pub(crate) fn on_peers_changed(&mut self, cx: &ShardContext, now: Instant) {
+        for trunk in &mut self.0 {
+            let may_renew = trunk.pending.is_none()
+                && trunk
+                    .renewed_at
+                    .is_none_or(|at| now.since(at) >= RENEWAL_INTERVAL);
+            if let Some(server) = trunk.server.filter(|_| may_renew)
+                && let Some(registrant) = &mut trunk.registrant
+                && let Some(status) = cx.peers.at(trunk.peer)
+            {
+                let mut addresses = status.addresses.iter();
+                let usable = addresses.position(|to| !cx.peers.fails_pings(to.target.address));
+                let is_in_doubt = cx.peers.registration(&status.rules.name).has_rejected_call
+                    || cx.peers.fails_pings(server);
+                if let Some(index) = usable.filter(|_| is_in_doubt) {
+                    registrant.renew(now);
+                    trunk.renewed_at = Some(now);
+                    trunk.address_index = index;
+                    trunk.server = None;
+                }
+            }
+        }
+    }
+
     /// Handles a peer that responds to OPTIONS again.
     pub(crate) fn on_peer_recovered(&mut self, peer: usize, now: Instant) {
         let trunk = self.index_of(peer).map(|at| &mut self.0[at]);
@@ -266,7 +313,13 @@ impl Trunks {
             return summary;
         };
 
+        let tls_failure = trunk.and_then(|trunk| trunk.tls_failure);
         let (left_s, error) = match registrant.state() {
+            RegistrationState::Tried | RegistrationState::Refused(0, _)
+                if let Some(failure) = tls_failure =>
+            {
+                (None, Some(format!("TLS handshake failed: {failure}")))
+            }
             // No attempt has had an outcome yet.
             RegistrationState::Tried => (None, None),
             RegistrationState::Registered(until) => (Some(until.since(now).as_secs()), None),
@@ -411,8 +464,34 @@ impl Trunk {
             .is_some_and(|client| client.due() <= now)
         {
             self.failures = 0;
+            self.keep_server(cx);
             self.send_register(cx, None, now);
         }
+    }
+
+    /// Directs a refresh to the server that has the registration, unless DNS now prefers another.
+    /// Each lookup may reorder servers of equal priority.
+    fn keep_server(&mut self, cx: &ShardContext) {
+        let preferred = self
+            .server
+            .filter(|server| cx.peers.is_preferred_server(self.peer, *server));
+        let index = cx.peers.at(self.peer).and_then(|status| {
+            let mut addresses = status.addresses.iter();
+            addresses.position(|to| Some(to.target.address) == preferred)
+        });
+        if let Some(index) = index {
+            self.address_index = index;
+        } else if self.server.is_some() && self.was_preferred {
+            self.address_index = 0;
+        }
+    }
+
+    /// Sets the server that has the registration, and reports it to the other shards.
+    fn set_server(&mut self, cx: &mut ShardContext, server: Option<SocketAddr>, now: Instant) {
+        self.server = server;
+        self.was_preferred =
+            server.is_some_and(|server| cx.peers.is_preferred_server(self.peer, server));
+        cx.peers.set_registered_server(self.peer, server, now);
     }
 
     /// Stops registering, because another member has become responsible.
@@ -489,8 +568,12 @@ impl Trunk {
         // Only a registrar that does not respond gets further attempts from a stand-in.
         let state = self.registrant.as_ref().map(RegisterClient::state);
         let is_unanswered = matches!(state, Some(RegistrationState::Refused(0, _)));
+        let has_failed = matches!(state, Some(RegistrationState::Refused(..)));
         if self.is_stand_in && self.pending.is_none() && !is_unanswered {
             self.leave(cx, now);
+        }
+        if has_failed || self.registrant.is_none() {
+            self.set_server(cx, None, now);
         }
     }
 
@@ -554,6 +637,7 @@ impl Trunk {
         };
 
         self.flow = Some(flow.clone());
+        self.tls_failure = None;
         self.last_sent = Some(now);
         let position = self.key.position;
         self.pending = Some(PeerRequest::start(cx, position, flow, request, wait, now));
@@ -584,6 +668,9 @@ impl Trunk {
         let random = cx.ids.random();
         let action =
             registrant.on_response(response, &pending.flow, is_member_address, random, now);
+        if status < 300 && !registrant.is_leaving() {
+            self.set_server(cx, Some(pending.flow.remote), now);
+        }
         if action != RegisterAction::Again {
             cx.stats.count_duty(DutyKind::Register, status < 300);
         }

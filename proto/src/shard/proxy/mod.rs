@@ -45,7 +45,7 @@ use crate::shard::context::ShardContext;
 use crate::shard::registrar::send_message;
 use crate::shard::subscriptions::Alternatives;
 use crate::shard::transport::{
-    DialogRoute, DnsRequester, DnsResult, UnresolvedRequest, usable_first,
+    DialogRoute, DnsRequester, DnsResult, UnresolvedRequest, order_targets,
 };
 
 const MAGIC_COOKIE: &str = "z9hG4bK";
@@ -461,7 +461,7 @@ impl Proxy<'_> {
         now: Instant,
     ) -> Result<(), Rejection> {
         let targets = found.map_err(|_| NO_ROUTE)?;
-        let first = usable_first(&targets, &self.cx.peers)
+        let first = order_targets(&targets, &self.cx.peers, None, target)
             .target()
             .ok_or(NO_ROUTE)?;
 

@@ -33,9 +33,7 @@ use serde::{Deserialize, Serialize};
 
 use super::pushes::{self, PushReason, push_task};
 use super::qualify::Reconnecting;
-use super::record::{
-    DUE_MAX, keep_best_binding_per_ua, load_bindings, try_hold, try_run_task, user_of,
-};
+use super::record::{DUE_MAX, keep_best_binding_per_ua, load_bindings, try_hold, user_of};
 use super::server_request::ServerRequest;
 use crate::shard::common::{Deadlines, GatedOutput, earliest};
 use crate::shard::context::ShardContext;
@@ -225,7 +223,12 @@ impl Fork {
             user: user_of(&bindings),
             instance: self.message.instance.as_deref(),
         };
-        let targets = proxied::follow(callee, &bindings.current(), &mut self.followed);
+        let listed = if *self.request.method() == Method::Message {
+            pushes::wakeable_bindings(cx, &bindings)
+        } else {
+            bindings.current()
+        };
+        let targets = proxied::follow(callee, &listed, &mut self.followed);
         let mut targets = target_bindings(cx, key, &bindings, targets);
         // RFC 3261 26.2.2: a request for a `sips:` URI uses TLS on every hop.
         if is_sips(self.request.request_uri()) {
@@ -266,7 +269,7 @@ impl Fork {
             branch.needs_push = task.is_some();
             let is_push_due = !branch.pushed && (is_retransmission || !binding.is_there);
             if is_push_due && let Some(task) = task {
-                branch.pushed = try_run_task(cx, key, pushes::TASK_NUMBER, task, now);
+                branch.pushed = pushes::try_push(cx, key, binding, task, now);
             }
 
             let is_due = !branch.is_unreachable

@@ -42,7 +42,7 @@ use callring_sip::registrar::{
 pub(crate) use self::ingress::status_label;
 use self::message_fork::MessageForks;
 use self::pushes::Reminders;
-pub(crate) use self::pushes::{PushReason, push_task};
+pub(crate) use self::pushes::{PushReason, on_call_task_failed, push_task};
 pub(crate) use self::queue::RegisterQueue;
 pub(crate) use self::record::{BindingsMerge, describe, keep_best_binding_per_ua, try_hold};
 use self::record::{DUE_MAX, load_bindings, store_bindings, user_of};
@@ -141,6 +141,17 @@ None
                 bindings.is_unreported = webhook::is_enabled(cx);
                 store_bindings(cx, key, &bindings, now);
                 self.schedule(cx, key, &bindings, now);
+            }
+            RegistrarRequest::TokenRejected(id) => {
+                let mut bindings = load(cx);
+                if bindings.remove_token(id) {
+                    let user = user_of(&bindings);
+                    tracing::info!(user, "removing a push token that `push_url` has rejected");
+                    bindings.is_unreported = webhook::is_enabled(cx);
+                    store_bindings(cx, key, &bindings, now);
+                    self.schedule(cx, key, &bindings, now);
+                    self.notify_waiters(cx, key, &bindings, now);
+                }
             }
             RegistrarRequest::Refresh { flow, bytes } => {
                 let request = Message::parse(bytes).map_err(|_| SignalError::NoCall)?;
@@ -393,8 +404,8 @@ None
         outcome: &TaskOutcome,
         now: Instant,
     ) {
-        if number == pushes::TASK_NUMBER {
-            pushes::on_done(outcome);
+        if number >= pushes::FIRST_TASK_NUMBER {
+            pushes::on_done(cx, key, number, outcome, now);
         } else {
             self.webhook.on_done(cx, key, number, outcome, now);
         }
@@ -470,7 +481,7 @@ fn send_bindings(
     user: String,
     now: Instant,
 ) {
-    let phones = bindings.current();
+    let phones = pushes::wakeable_bindings(cx, bindings);
     let signal = GatedOutput::Signal(call, Phones { user, phones }.body());
     signal.hold(&mut cx.cluster, key, Trigger::Input, now);
 }

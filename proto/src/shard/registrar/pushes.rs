@@ -9,18 +9,21 @@
 use std::collections::BTreeMap;
 
 use callring_base::ids::CallId;
-use callring_base::task::{Task, TaskOutcome};
+use callring_base::task::{HttpRequest, Task, TaskError, TaskOutcome};
 use callring_base::time::{Duration, Instant};
 use callring_sip::header::NameAddr;
-use callring_sip::registrar::{Binding, Bindings, PushParams};
-use serde::Serialize;
+use callring_sip::registrar::{Binding, Bindings, PushParams, TokenId};
+use serde::{Deserialize, Serialize};
 
 use super::record::{DUE_MAX, load_bindings, try_run_task, user_of};
-use crate::shard::common::{Deadlines, earliest};
+use super::requests::report_rejected_token;
+use crate::shard::common::{Deadlines, earliest, key_of_user};
 use crate::shard::context::ShardContext;
 
-/// The task number of every push. Nothing waits for the outcome.
-pub(super) const TASK_NUMBER: u32 = 0;
+/// The task number of a push is this plus the ID of its token. Webhook requests have lower numbers.
+pub(super) const FIRST_TASK_NUMBER: u32 = 1 << 31;
+/// The status with which `push_url` reports that the push service has rejected a token for good.
+const TOKEN_GONE: u16 = 410;
 /// Seconds before a binding expires at which a reminder is sent.
 const REMINDERS_S: [u32; 2] = [120, 60];
 /// The minimum seconds between reminders, however short the registration is.
@@ -87,10 +90,69 @@ pub(super) fn can_wake(cx: &ShardContext, binding: &Binding) -> bool {
     cx.apps.urls().push.is_some() && PushParams::of(&binding.uri).is_some()
 }
 
-/// Logs a failed push.
-pub(super) fn on_done(outcome: &TaskOutcome) {
-    if let Err(error) = outcome {
-        tracing::warn!(why = %error, "request to `push_url` failed; the phone may not wake up");
+/// Starts the push `task` for a binding, once the user's record is replicated. Returns false if it
+/// cannot.
+pub(super) fn try_push(
+    cx: &mut ShardContext,
+    key: CallId,
+    binding: &Binding,
+    task: Task,
+    now: Instant,
+) -> bool {
+    PushParams::of(&binding.uri)
+        .is_some_and(|push| try_run_task(cx, key, FIRST_TASK_NUMBER + push.id().0, task, now))
+}
+
+/// Handles the outcome of the push with this task number.
+pub(super) fn on_done(
+    cx: &mut ShardContext,
+    key: CallId,
+    number: u32,
+    outcome: &TaskOutcome,
+    now: Instant,
+) {
+    match outcome {
+        Err(error) if error.http_status() == Some(TOKEN_GONE) => {
+            report_rejected_token(cx, key, TokenId(number - FIRST_TASK_NUMBER), now);
+        }
+        Err(error) => {
+            tracing::warn!(why = %error, "request to `push_url` failed; the phone may not wake up");
+        }
+        Ok(_) => {}
+    }
+}
+
+/// Handles the failure of a call's task. If it is a push whose token is rejected, removes that
+/// token.
+pub(crate) fn on_call_task_failed(
+    cx: &mut ShardContext,
+    task: &Task,
+    error: &TaskError,
+    now: Instant,
+) {
+    #[derive(Deserialize)]
+    struct Recipient {
+        aor: String,
+        #[serde(flatten)]
+        push: PushParams,
+    }
+
+    if error.http_status() == Some(TOKEN_GONE)
+        && let Some(request) = HttpRequest::of(task)
+        && cx.apps.urls().push.as_ref() == Some(&request.url)
+        && let Ok(Recipient { aor, push }) = serde_json::from_slice(&request.body)
+    {
+        let key = key_of_user(&cx.ids.sealer, aor.trim_start_matches("sip:"));
+        report_rejected_token(cx, key, push.id(), now);
+    }
+}
+
+/// Returns the bindings that a call or a MESSAGE may reach, at once or after a push.
+pub(super) fn wakeable_bindings(cx: &ShardContext, bindings: &Bindings) -> Vec<Binding> {
+    if cx.apps.urls().push.is_some() {
+        bindings.current_and_dormant()
+    } else {
+        bindings.current()
     }
 }
 
@@ -243,7 +305,7 @@ impl Reminders {
                 if (extra.is_some() || expires_soon)
                     && let Some(task) = push_task(cx, user, binding, PushReason::Refresh)
                 {
-                    try_run_task(cx, key, TASK_NUMBER, task, now);
+                    try_push(cx, key, binding, task, now);
                 }
             }
 

@@ -165,8 +165,7 @@ pub(crate) fn describe(cx: &ShardContext, key: CallId, now: Instant) -> Option<U
 
     // `flows` gets no key, so a binding's member need not respond on the shard of any particular
     // record.
-    let summaries = bindings
-        .current()
+    let summaries = super::pushes::wakeable_bindings(cx, &bindings)
         .into_iter()
         .map(|binding| BindingSummary {
             is_reachable: binding.is_there && cx.flows(None).can_reach(&binding),

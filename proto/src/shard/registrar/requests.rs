@@ -13,7 +13,7 @@ use callring_base::time::Instant;
 use callring_cluster::wire::RelayPayload;
 use callring_sip::locator::Sealer;
 use callring_sip::message::Message;
-use callring_sip::registrar::Callee;
+use callring_sip::registrar::{Callee, TokenId};
 use callring_sip::stateless_proxy::with_field;
 use serde::{Deserialize, Serialize};
 
@@ -42,6 +42,8 @@ pub(super) enum RegistrarRequest {
     Message(ForwardedMessage),
     /// A REGISTER that a server has accepted.
     Accepted(AcceptedRegister),
+    /// The push service has rejected this token. A member that runs 0.1.2 ignores the request.
+    TokenRejected(TokenId),
 }
 
 /// A proxied REGISTER that a server has accepted (NAMES.md N25).
@@ -102,6 +104,16 @@ pub(crate) fn report_connection_lost(
     now: Instant,
 ) {
     cx.send_signal(user, RegistrarRequest::Gone { flow }.body(), now);
+}
+
+/// Reports that the push service has rejected one of this user's tokens.
+pub(super) fn report_rejected_token(
+    cx: &mut ShardContext,
+    user: CallId,
+    id: TokenId,
+    now: Instant,
+) {
+    cx.send_signal(user, RegistrarRequest::TokenRejected(id).body(), now);
 }
 
 /// Adds the binding limit to a REGISTER for the record's owner. Only the first such field counts

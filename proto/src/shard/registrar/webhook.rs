@@ -171,11 +171,7 @@ impl Webhook {
         };
 
         let task = Task::post(url, &event(&bindings));
-        // The task numbers wrap around, and skip the number that all push notifications use.
-        self.last_task_number = self
-            .last_task_number
-            .checked_add(1)
-            .unwrap_or(pushes::TASK_NUMBER + 1);
+        self.last_task_number = (self.last_task_number + 1) % pushes::FIRST_TASK_NUMBER;
         let post = PendingPost {
             number: self.last_task_number,
             hash: bindings.fingerprint(),

@@ -18,7 +18,7 @@ pub(crate) use self::egress::note_final_response;
 pub(crate) use self::inbound::InboundRequest;
 pub(crate) use self::layer::{TransportLayer, UNSPECIFIED};
 pub(crate) use self::resolve::{
-    DnsLookups, DnsRequester, DnsResult, UnresolvedRequest, usable_first,
+    DnsLookups, DnsRequester, DnsResult, UnresolvedRequest, order_targets, usable_first,
 };
 pub(crate) use self::select_flow::{AddressStatus, FlowSelector, Reconnect};
 pub(crate) use self::sender::{NO_FIELDS, Sender};

@@ -153,10 +153,31 @@ impl DnsLookups {
     }
 }
 
+/// Orders the targets of a request outside a dialog, whose next hop is the URI `hop`. The server
+/// that has the registration with its peer comes first, unless it is down. That peer is the `named`
+/// one, or else the one at that host.
+pub(crate) fn order_targets(
+    targets: &Targets,
+    peers: &PeerTable,
+    named: Option<&str>,
+    hop: &str,
+) -> TargetSet {
+    let mut target_set = targets.target_set();
+    let at_host = || {
+        let host = Uri::parse(hop).ok()?.host;
+        let peer = peers.called(host.as_str(), target_set.target()?.address)?;
+        Some(peer.name.as_str())
+    };
+
+    if let Some(peer) = named.or_else(at_host) {
+        peers.prefer_registered_server(peer, hop, &mut target_set);
+    }
+    usable_first(target_set, peers)
+}
+
 /// Orders resolved targets so that those known to be down are tried last, after those that have
 /// recently timed out.
-pub(crate) fn usable_first(targets: &Targets, peers: &PeerTable) -> TargetSet {
-    let mut target_set = targets.target_set();
+pub(crate) fn usable_first(mut target_set: TargetSet, peers: &PeerTable) -> TargetSet {
     target_set.move_to_end(|target| peers.has_timed_out(target.address));
     target_set.move_to_end(|target| peers.is_down(target.address));
     target_set

@@ -188,11 +188,34 @@ impl<'a> FlowSelector<'a> {
             return Some(other);
         }
 
+        // A NAT or a firewall is invisible if the UA's Contact has its public address.
+        if !flow.is_stream()
+            && dialog_target(dialog).address == flow.remote
+            && let Some(proven) = self.proven_flow(flow)
+        {
+            return Some(proven);
+        }
+
         let path = self.reply_path(flow)?;
         if dialog.is_behind_nat() && !flow.is_stream() && path.advertise != flow.advertise {
             return self.flow_with_same_address(flow); // a virtual IP outlives its holder
         }
         Some(path)
+    }
+
+    /// Returns another member's UDP flow, if this member would send from another address, and that
+    /// member is reachable and not draining.
+    pub(crate) fn proven_flow(&self, flow: &Flow) -> Option<Flow> {
+        if flow.is_stream() || is_internal(flow) || flow.ingress == self.node.view.me.node {
+            return None;
+        }
+
+        let status = AddressStatus::of_member(self.node.view.node(flow.ingress)?);
+        let has_address = |own: Flow| own.advertise == flow.advertise;
+        if status != AddressStatus::Live || self.local_equivalent(flow).is_some_and(has_address) {
+            return None;
+        }
+        self.udp_flow_at_ingress(flow)
     }
 
     /// Returns the flow to a UA that registered over `flow`, or `None` if its connection was lost

@@ -139,7 +139,7 @@ pub struct Engine {
     /// Those of `tracked_calls` that are signalled even if no other engine can take them, because
     /// they may continue with direct media.
     pub(crate) optional_calls: Mutex<BTreeSet<CallId>>,
-    /// Those of `tracked_calls` that are signalled when their callee stops sending media.
+    /// Those of `tracked_calls` that may be redialled, and so are queried every second.
     pub(crate) inactivity_checked_calls: Mutex<BTreeSet<CallId>>,
     /// The calls of all members, from the engine's last listing.
     pub(crate) last_listed_calls: Mutex<HashSet<CallId>>,
@@ -365,7 +365,6 @@ impl Engines {
                 tasks.spawn_boxed(resolve::refresh_loop(engine.clone()));
             }
 
-            tasks.spawn_boxed(super::inactivity::monitor(engine.clone(), node.clone()));
             tasks.spawn_boxed(health::monitor_calls(
                 self.clone(),
                 engine.clone(),

@@ -11,7 +11,6 @@ mod dtmf_receipt;
 mod engines;
 mod feeds;
 pub(crate) mod health;
-mod inactivity;
 pub mod metrics;
 pub(crate) mod ng;
 mod orphan_cleanup;

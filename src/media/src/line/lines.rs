@@ -38,7 +38,7 @@ pub(crate) fn ua_tag(line: LineId) -> String {
     format!("{UA_TAG}{line}")
 }
 
-fn inner_tag(line: LineId) -> String {
+pub(crate) fn inner_tag(line: LineId) -> String {
     format!("inner{line}")
 }
 

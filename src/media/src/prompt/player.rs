@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use callring_proto::base::ids::CallId;
+use callring_proto::base::time::millis;
 use callring_runtime::node::Node;
 use callring_runtime::util::{locked, spawn};
 use serde_json::{Value, json};
@@ -44,6 +45,27 @@ pub(crate) async fn stop(session: &mut EngineSession<'_>, tag: &str) -> Result<(
 
     let fields = json!({"from-tag": tag, "set-label": "stopped"});
     session.request("stop media", fields).await.map(drop)
+}
+
+/// Plays silence to a tag for about `duration`, outside any step. The command fits into one IP
+/// packet, and is not retransmitted.
+pub(crate) async fn play_silence(
+    engine: &Engine,
+    key: CallId,
+    tag: &str,
+    duration: Duration,
+) -> Result<(), MediaError> {
+    const CLIP_MS: u32 = 100;
+
+    let clip = Segment::cut(&AudioFile::silence(CLIP_MS), 0, SegmentSize::UNFRAGMENTED);
+    let command = json!({
+        "command": "play media", "call-id": format!("{}{key}", engine.call_id_prefix),
+        "from-tag": tag, "repeat-times": millis(duration).div_ceil(CLIP_MS),
+    });
+    let cookie = engine.ng.new_cookie();
+    segment_path::send(engine, &cookie, &command, &clip.file)
+        .await
+        .map(drop)
 }
 
 /// How a prompt that has started continues.

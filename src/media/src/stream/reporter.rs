@@ -19,7 +19,7 @@ use tokio::sync::oneshot::{self, error::TryRecvError};
 
 use super::host::HostedStream;
 
-/// After each period of this many ms without RTP, the call is notified and probes its SIP endpoint.
+/// The period without RTP, in ms, that counts towards [`StreamReport::rtp_timeouts`].
 const RTP_TIMEOUT_MS: u64 = 30_000;
 /// While signals fail, the engines are queried after each period of this many ms without RTP.
 const ENGINE_CHECK_AFTER_MS: u64 = 2_000;

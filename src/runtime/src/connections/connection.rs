@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use callring_proto::base::flow::Flow;
+use callring_proto::base::tls_failure::TlsFailure;
 use callring_proto::io::FlowEnd;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf, ReadHalf, WriteHalf};
 use tokio::sync::Semaphore;
@@ -28,6 +29,7 @@ use tokio::time::{Instant, interval_at, timeout, timeout_at};
 
 use super::admission::ConnectionPermit;
 use super::framing::{FramedItem, Framing, FramingError, MESSAGE_TIMEOUT};
+use super::tls;
 use super::websocket;
 use super::writer::{ConnectionWriter, WriteCommand, WriteReceiver, write_queue};
 use super::{ConnectionContext, StreamInput};
@@ -37,6 +39,8 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long reading continues after this node has closed only its sending side, as a `Close` with
 /// `keep_reading` requests.
 const LINGER: Duration = Duration::from_secs(5);
+/// How long a TLS alert is awaited after a write has failed. It has usually arrived by then.
+const ALERT_WAIT: Duration = Duration::from_millis(10);
 /// The maximum number of one connection's messages queued for its shard. Reading then pauses. It
 /// exceeds what a trunk sends during one turn of the shard's loop, so that the shard can prioritise
 /// the messages, which a socket buffer cannot.
@@ -153,6 +157,13 @@ pub(super) async fn run_with_queue<S: AsyncRead + AsyncWrite + Send>(
             reason
         }
         outcome = &mut write_task => match outcome {
+            // The server may have sent an alert before it has reset the connection.
+            WriteOutcome::Broken if flow.is_ours() => {
+                match Box::pin(timeout(ALERT_WAIT, &mut read_task)).await {
+                    Ok(ReadOutcome { reason: reason @ FlowEnd::TlsFailed(_), .. }) => reason,
+                    _ => FlowEnd::Broken,
+                }
+            }
             WriteOutcome::Broken => FlowEnd::Broken,
             WriteOutcome::Complete { keep_reading } => {
                 if keep_reading {
@@ -207,6 +218,7 @@ async fn read(
     let mut first_message_deadline =
         (!flow.is_ours()).then(|| context.clock.now() + MESSAGE_TIMEOUT);
     let remote = flow.remote;
+    let mut has_received = false;
 
     loop {
         // Process buffered data first, including any left over from the handshake.
@@ -278,12 +290,21 @@ async fn read(
         };
         match result {
             Ok(Ok(0)) => return ReadOutcome::without_response(FlowEnd::Closed),
-            Ok(Ok(_)) => {}
+            Ok(Ok(_)) => has_received = true,
             // Treat a close without TLS `close_notify` as a normal close.
             Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 return ReadOutcome::without_response(FlowEnd::Closed);
             }
-            Ok(Err(_)) => return ReadOutcome::without_response(FlowEnd::Broken),
+            Ok(Err(error)) => {
+                // An alert in place of the server's first data belongs to the TLS 1.3 handshake.
+                let reason = match tls::failure_of(&error) {
+                    alert @ TlsFailure::Alert(_) if flow.is_ours() && !has_received => {
+                        FlowEnd::TlsFailed(alert)
+                    }
+                    _ => FlowEnd::Broken,
+                };
+                return ReadOutcome::without_response(reason);
+            }
             Err(_) => {
                 tracing::debug!(
                     %remote,

@@ -10,13 +10,15 @@
 //! cannot be evicted, and does not count towards the limit per source.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use callring_proto::base::escape::Escaped;
-use callring_proto::base::flow::Flow;
+use callring_proto::base::flow::{Flow, Transport};
+use callring_proto::base::tls_failure::TlsFailure;
 use callring_proto::io::FlowEnd;
 use callring_proto::sip::framing::StreamFramer;
 use rustls::pki_types::ServerName;
@@ -45,6 +47,7 @@ struct DialError {
     /// The label under which the failure is counted.
     outcome: &'static str,
     reason: String,
+    end: FlowEnd,
 }
 
 impl DialError {
@@ -52,6 +55,22 @@ impl DialError {
         Self {
             outcome,
             reason: reason.to_string(),
+            end: FlowEnd::ConnectFailed,
+        }
+    }
+
+    fn tls(outcome: &'static str, failure: TlsFailure, detail: impl Display) -> Self {
+        Self {
+            outcome,
+            reason: format!("TLS handshake failed: {detail}"),
+            end: FlowEnd::TlsFailed(failure),
+        }
+    }
+
+    fn of_handshake(error: &io::Error) -> Self {
+        match tls::failure_of(error) {
+            alert @ TlsFailure::Alert(_) => Self::tls("tls", alert, alert),
+            failure => Self::tls("tls", failure, error),
         }
     }
 }
@@ -114,9 +133,8 @@ impl Dialer {
         let task_writer = writer.clone();
         self.runtime.spawn_boxed(async move {
             let Some(permit) = permit else {
-                return dialer
-                    .fail(flow, "full", "[limits] `connections` is reached")
-                    .await;
+                let error = DialError::new("full", "[limits] `connections` is reached");
+                return dialer.fail(flow, &error).await;
             };
             permit.mark_known(); // exempts it from eviction and from the limit per source
             dialer.run(flow, &permit, task_writer, commands).await;
@@ -141,7 +159,7 @@ impl Dialer {
                 self.context.counters.count_failed("refused");
                 return self.report_end(flow, FlowEnd::Moved).await;
             }
-            Err(error) => return self.fail(flow, error.outcome, &error.reason).await,
+            Err(error) => return self.fail(flow, &error).await,
         };
 
         let transport = flow.transport();
@@ -154,6 +172,11 @@ impl Dialer {
         let remote = flow.remote;
         let stream = FramedStream::new(stream, framing);
         let reason = run_with_queue(context, stream, permit, flow, writer, commands).await;
+
+        // With TLS 1.3, the server checks our certificate after our part of the handshake.
+        if let Some(failure) = reason.tls_failure() {
+            self.log_failure(remote, transport, &DialError::tls("tls", failure, failure));
+        }
 
         // `true`: the connection was counted as known above.
         context.counters.count_ended(transport, true, reason);
@@ -185,15 +208,16 @@ impl Dialer {
             .and_then(|connection| connection.proven.tls_names.first())
             .cloned()
             .unwrap_or_default();
-        let name = ServerName::try_from(name).map_err(|error| DialError::new("tls", error))?;
+        let name = ServerName::try_from(name)
+            .map_err(|error| DialError::tls("tls", TlsFailure::Other, error))?;
         let connector = self
             .connector(&flow.advertise)
-            .map_err(|reason| DialError::new("tls", reason))?;
+            .map_err(|reason| DialError::tls("tls", TlsFailure::Other, reason))?;
 
         let stream = timeout(HANDSHAKE_TIMEOUT, connector.connect(name, stream))
             .await
-            .map_err(|_| DialError::new("slow", "TLS handshake timed out"))?
-            .map_err(|error| DialError::new("tls", format!("TLS handshake failed: {error}")))?;
+            .map_err(|_| DialError::tls("slow", TlsFailure::TimedOut, TlsFailure::TimedOut))?
+            .map_err(|error| DialError::of_handshake(&error))?;
         Ok(Box::new(stream))
     }
 
@@ -242,17 +266,19 @@ impl Dialer {
     }
 
     /// Logs and counts a failed connection attempt, and notifies the shard.
-    async fn fail(&self, flow: Flow, outcome: &'static str, reason: &str) {
-        let remote = flow.remote;
-        let transport = flow.transport().uri_name();
+    async fn fail(&self, flow: Flow, error: &DialError) {
+        self.log_failure(flow.remote, flow.transport(), error);
+        self.report_end(flow, error.end).await;
+    }
+
+    fn log_failure(&self, remote: SocketAddr, transport: Transport, error: &DialError) {
         tracing::warn!(
             %remote,
-            transport,
-            why = %Escaped(reason),
+            transport = transport.uri_name(),
+            why = %Escaped(&error.reason),
             "outgoing SIP connection failed"
         );
-        self.context.counters.count_failed(outcome);
-        self.report_end(flow, FlowEnd::ConnectFailed).await;
+        self.context.counters.count_failed(error.outcome);
     }
 
     /// Notifies the shard of a connection that was never established.

@@ -1,12 +1,15 @@
 //! TLS configuration and certificate selection for SIP connections (FLOWS.md F8.1).
 //!
 //! The certificate is chosen by SNI, then by the listener's advertised name, and otherwise is the
-//! first one. TLS 1.2 and 1.3 are enabled, and `ring` has no weak suites for either. The links
-//! between nodes use separate certificates.
+//! first one. Only certificates whose extended key usage permits the node's role count. TLS 1.2
+//! and 1.3 are enabled, and `ring` has no weak suites for either. The links between nodes use
+//! separate certificates.
 
+use std::io;
 use std::sync::{Arc, RwLock};
 use std::time::{Duration, SystemTime};
 
+use callring_proto::base::tls_failure::TlsFailure;
 use callring_proto::sip::locator::Sealer;
 use rustls::client::ResolvesClientCert;
 use rustls::crypto::{CryptoProvider, ring};
@@ -15,12 +18,13 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ClientHello, NoClientAuth, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 use rustls::version::{TLS12, TLS13};
-use rustls::{ClientConfig, ServerConfig, SignatureScheme};
+use rustls::{CertificateError, ClientConfig, ServerConfig, SignatureScheme};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
+use webpki::KeyUsage;
 
 use super::tickets::SessionTickets;
 use crate::config::{SipCertificate, StartError};
-use crate::util::validity::{expiry, out_of_date};
+use crate::util::validity::{expiry, out_of_date, permits};
 use crate::util::{pem, read_locked, write_locked};
 
 /// The maximum number of names read from a client certificate.
@@ -32,6 +36,18 @@ struct LoadedCertificate {
     name: String,
     key: Arc<CertifiedKey>,
     expires: SystemTime,
+    is_for_servers: bool,
+    is_for_clients: bool,
+}
+
+impl LoadedCertificate {
+    fn covers(&self, name: &str) -> bool {
+        let leaf = self.key.cert.first().map(webpki::EndEntityCert::try_from);
+        let (Some(Ok(leaf)), Ok(name)) = (leaf, ServerName::try_from(name)) else {
+            return false;
+        };
+        leaf.verify_is_valid_for_subject_name(&name).is_ok()
+    }
 }
 
 /// The node's SIP certificates. A reload does not affect established connections.
@@ -92,13 +108,20 @@ impl SipCertificates {
             .collect()
     }
 
-    /// Returns the first certificate valid for one of `names`, tried in order, or else the first
-    /// certificate.
-    fn select(&self, names: &[&str]) -> Option<Arc<CertifiedKey>> {
+    /// Among the certificates that are `usable`, returns the first that is valid for one of
+    /// `names`, tried in order, or else the first.
+    fn select(
+        &self,
+        names: &[&str],
+        usable: fn(&LoadedCertificate) -> bool,
+    ) -> Option<Arc<CertifiedKey>> {
         let all = self.all();
-        let named = names.iter().find_map(|name| find_by_name(&all, name));
+        let candidates = || all.iter().filter(|certificate| usable(certificate));
+        let named = names
+            .iter()
+            .find_map(|name| candidates().find(|certificate| certificate.covers(name)));
         named
-            .or_else(|| all.first())
+            .or_else(|| candidates().next())
             .map(|certificate| certificate.key.clone())
     }
 }
@@ -116,26 +139,10 @@ fn load(certificate: &SipCertificate) -> Result<LoadedCertificate, StartError> {
 
     Ok(LoadedCertificate {
         name: certificate.name.clone(),
+        is_for_servers: permits(&key.cert, KeyUsage::server_auth()),
+        is_for_clients: permits(&key.cert, KeyUsage::client_auth()),
         key: Arc::new(key),
         expires,
-    })
-}
-
-fn find_by_name<'a>(
-    certificates: &'a [LoadedCertificate],
-    name: &str,
-) -> Option<&'a LoadedCertificate> {
-    let name = ServerName::try_from(name).ok()?;
-    certificates.iter().find(|certificate| {
-        match certificate
-            .key
-            .cert
-            .first()
-            .map(webpki::EndEntityCert::try_from)
-        {
-            Some(Ok(leaf)) => leaf.verify_is_valid_for_subject_name(&name).is_ok(),
-            _ => false,
-        }
     })
 }
 
@@ -155,7 +162,9 @@ struct CertificateResolver {
 
 impl ResolvesClientCert for CertificateResolver {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        self.certificates.select(&[&self.host])
+        // A server that only requests a certificate accepts none, but rejects an unsuitable one.
+        self.certificates
+            .select(&[&self.host], |certificate| certificate.is_for_clients)
     }
 
     fn has_certs(&self) -> bool {
@@ -166,7 +175,11 @@ impl ResolvesClientCert for CertificateResolver {
 impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let sni = hello.server_name().unwrap_or_default();
-        self.certificates.select(&[sni, &self.host])
+        let names = [sni, &self.host];
+        // A server cannot do without a certificate, and many phones do not verify it.
+        self.certificates
+            .select(&names, |certificate| certificate.is_for_servers)
+            .or_else(|| self.certificates.select(&names, |_| true))
     }
 }
 
@@ -235,6 +248,26 @@ fn verifier(
         .map_err(|error| format!("client CA certificates: {error}"))
 }
 
+/// Returns the cause of a failed handshake.
+pub(super) fn failure_of(error: &io::Error) -> TlsFailure {
+    use CertificateError as Certificate;
+
+    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(rustls::Error::AlertReceived(alert)) => TlsFailure::Alert((*alert).into()),
+        Some(rustls::Error::InvalidCertificate(error)) => match error {
+            Certificate::UnknownIssuer => TlsFailure::UnknownIssuer,
+            Certificate::NotValidForNameContext { .. } => TlsFailure::WrongName,
+            Certificate::ExpiredContext { .. } | Certificate::NotValidYetContext { .. } => {
+                TlsFailure::OutOfDate
+            }
+            _ => TlsFailure::InvalidCertificate,
+        },
+        Some(rustls::Error::InvalidMessage(_)) => TlsFailure::NotTls,
+        Some(_) => TlsFailure::Other,
+        None => TlsFailure::Closed,
+    }
+}
+
 /// Returns the DNS names of a client's certificate, which the handshake has already verified.
 pub(super) fn names(certificate: Option<&[CertificateDer<'static>]>) -> Vec<String> {
     let leaf = certificate.and_then(<[_]>::first);
@@ -244,4 +277,45 @@ pub(super) fn names(certificate: Option<&[CertificateDer<'static>]>) -> Vec<Stri
         .take(CLIENT_NAMES_MAX)
         .map(str::to_ascii_lowercase)
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::ExtendedKeyUsagePurpose::{self, ClientAuth, ServerAuth};
+
+    use super::*;
+
+    fn certificate(name: &str, purposes: &[ExtendedKeyUsagePurpose]) -> SipCertificate {
+        let key = rcgen::KeyPair::generate().unwrap();
+        let mut params = rcgen::CertificateParams::new(vec![name.to_owned()]).unwrap();
+        params.extended_key_usages = purposes.to_vec();
+        SipCertificate {
+            name: name.into(),
+            chain_pem: params.self_signed(&key).unwrap().pem().into_bytes(),
+            key_pem: key.serialize_pem().into_bytes(),
+        }
+    }
+
+    #[test]
+    fn client_presents_only_a_certificate_for_client_authentication() {
+        let all = [
+            certificate("own.example", &[ServerAuth]),
+            certificate("other.example", &[ClientAuth]),
+            certificate("own.example", &[]),
+        ];
+        for (count, expected) in [(1, None), (2, Some(1)), (3, Some(2))] {
+            let certificates = Arc::new(SipCertificates::read(&all[..count]).unwrap());
+            let loaded = certificates.all();
+            let host = "own.example".to_owned();
+            let resolver = CertificateResolver { certificates, host };
+
+            let presented = ResolvesClientCert::resolve(&resolver, &[], &[]);
+            let index = |key| {
+                loaded
+                    .iter()
+                    .position(|other| Arc::ptr_eq(&other.key, &key))
+            };
+            assert_eq!(presented.and_then(index), expected);
+        }
+    }
 }

@@ -9,7 +9,8 @@ use hyper::Response;
 use super::Url;
 
 /// Returns "URL returned STATUS: BODY", with the start of the body on one line. The URL's query may
-/// be a secret, so it is left out, also where the body repeats it.
+/// be a secret, so it is left out, also where the body repeats it. `TaskError::http_status` reads
+/// the status from this text.
 pub fn describe_response(url: &Url, response: &Response<Bytes>) -> String {
     let mut body = String::from_utf8_lossy(response.body()).into_owned();
     if let Some((_, query)) = url.path.split_once('?')

@@ -190,7 +190,8 @@ pub struct PlayingPrompt {
 pub struct StreamReport {
     /// Whether the bot has ended the stream. Its last audio may still be playing.
     pub has_ended: bool,
-    /// How often the endpoint has been found to send no RTP.
+    /// How often the endpoint has been found to send no RTP. Only an owner that runs 0.1.2 reads
+    /// it, and then probes the endpoint.
     pub rtp_timeouts: u32,
     /// The state of its conference room.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -159,8 +159,9 @@ impl PushRequests {
     /// later tasks.
     const FAILED: DeviceId = 0;
 
-    fn is_empty(&self) -> bool {
-        self.0.is_empty()
+    /// Returns whether a request has not failed.
+    fn may_have_woken(&self) -> bool {
+        self.0.iter().any(|device| *device != Self::FAILED)
     }
 
     /// Records a request for `device`, and returns the number of its task. Returns `None` if the
@@ -300,7 +301,7 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
             .collect();
         // A UA that a push notification has woken may remove its old binding before it registers
         // the new one. The call then waits although the user has no binding.
-        let is_waking = bindings.is_empty() && !self.pushes.is_empty() && !self.has_rejection;
+        let is_waking = bindings.is_empty() && self.pushes.may_have_woken() && !self.has_rejection;
         let waits = is_waking || !awaited.is_empty();
 
         let min_weight = self.update_min_weight(&reachable);

@@ -288,6 +288,40 @@ fn sleeping_ua_gets_a_push_notification() {
     }
 }
 
+/// Returns a shard that has just been called for a sleeping UA whose binding has expired.
+fn call_dormant_ua() -> B2buaFixture {
+    let mut shard = setup();
+    let flow = connect(&mut shard, (1, 5060), Transport::Tcp, CALLEE);
+    register_with(&mut shard, &flow, 0, with_push);
+    shard.advance(SECOND * 700);
+    shard.tasks.clear();
+
+    assert_eq!(shard.caller("INVITE", 1, "", OFFER), "");
+    assert_eq!(shard.tasks.len(), 1, "a push");
+    shard
+}
+
+#[test]
+fn ua_that_has_missed_its_refreshes_is_woken_for_a_call() {
+    let mut shard = call_dormant_ua();
+    let flow = connect(&mut shard, (2, 5060), Transport::Tcp, OTHER);
+    register_with(&mut shard, &flow, 10, with_push);
+
+    let invite = shard.last_request(OTHER, &Method::Invite);
+    let sent = respond(&mut shard, &flow, &invite, 200);
+    assert_eq!(sent, "ACK to other, 200 INVITE to caller");
+}
+
+#[test]
+fn call_stops_waiting_if_the_push_token_is_gone() {
+    for (status, expected) in [("410 Gone", "480 INVITE to caller"), ("404 Not Found", "")] {
+        let mut shard = call_dormant_ua();
+        let error = TaskError::Failed(format!("http://push.example/ returned {status}"));
+        let sent = shard.complete_task(Err(error)) + &shard.advance(SECOND / 10);
+        assert_eq!(sent, expected);
+    }
+}
+
 #[test]
 fn gruu_rings_only_its_instance() {
     for (gr, sent) in [

@@ -8,6 +8,7 @@ mod peer_profiles;
 
 use callring_apps::B2bua;
 use callring_apps::b2bua::media_relay::{Relay, RelayOp, RelayRequest};
+use callring_proto::app::inactivity::{Inactivity, InactivityStep, MediaEndpoint};
 use callring_proto::app::{Message, Method, TaskOutcome, TaskRun};
 use callring_proto::base::flow::Transport;
 use callring_testkit::{
@@ -322,4 +323,27 @@ fn webrtc_and_rtp_forks_get_separate_offers() {
     rig.shard.caller("ACK", 1, "", "");
     rig.run_engine();
     rig.ends_with(["a", "b"]);
+}
+
+#[test]
+fn call_ends_if_an_endpoint_without_media_does_not_respond() {
+    for (endpoint, silent, other) in [
+        (MediaEndpoint::Caller, "caller", "callee"),
+        (MediaEndpoint::Callee, "callee", "caller"),
+    ] {
+        let mut shard = RelayFixture::answered().shard;
+        let mut report = |step| {
+            let body = Inactivity { endpoint, step }.body();
+            shard.advance(SECOND) + &shard.signal(str::from_utf8(&body).unwrap())
+        };
+        assert_eq!(
+            report(InactivityStep::Probe),
+            format!("OPTIONS to {silent}")
+        );
+
+        let sent = String::from_iter((0..29).map(|_| report(InactivityStep::Continue)));
+        assert!(!sent.contains(other), "{sent}");
+        let sent = report(InactivityStep::Continue);
+        assert!(sent.contains(&format!("BYE to {other}")), "{sent}");
+    }
 }

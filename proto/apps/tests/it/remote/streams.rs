@@ -1,7 +1,7 @@
 //! A stream gets exactly the steps that commands, signals and failures require.
 
 use callring_apps::media_commands::{CONNECT_BOT, MediaEvent, StreamPhase};
-use callring_proto::app::Method::{Invite, Options};
+use callring_proto::app::Method::Invite;
 use callring_testkit::{ANSWER, CALLEE, CALLER, OFFER};
 use serde_json::{Value, json};
 
@@ -128,23 +128,6 @@ fn stream_that_its_bot_has_ended_is_not_resumed() {
         app.lose_stream();
         assert_eq!(app.event()["why"] == "closed", has_ended);
     }
-}
-
-#[test]
-fn caller_without_rtp_is_probed_and_its_leg_ends_without_a_response() {
-    let mut app = streaming();
-    app.report.rtp_timeouts = 1;
-    assert_eq!(
-        app.stream_enters(StreamPhase::Connected),
-        "OPTIONS to caller"
-    );
-    app.ua_responds(CALLER, &Options, 200, "");
-    assert_eq!(app.stream_enters(StreamPhase::Connected), "");
-    app.report.rtp_timeouts = 2;
-    app.stream_enters(StreamPhase::Connected);
-    app.pass(33);
-    app.expect_event("streamed why=left");
-    app.expect_event("left cause=lost");
 }
 
 #[test]
