@@ -34,6 +34,14 @@ impl Instant {
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
+
+    /// The first time after `self` that lies a whole number of `period`s from the node's start.
+    /// Periodic timers that are set this way fire together.
+    #[must_use]
+    pub fn next_multiple_of(self, period: Duration) -> Self {
+        let past = self.since(Self::START).as_nanos() % period.as_nanos().max(1);
+        self + period - Duration::from_nanos_u128(past)
+    }
 }
 
 impl Add<Duration> for Instant {

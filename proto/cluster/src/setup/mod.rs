@@ -303,7 +303,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
     /// Starts the periodic tick, because there is state that it must check.
     fn start_ticking(&mut self, now: Instant) {
         self.setup.ticked_at.get_or_insert(now);
-        self.tick_by(now + TICK);
+        self.tick_by(now.next_multiple_of(TICK));
     }
 
     /// Makes sure that a tick runs at `at` or earlier.
@@ -359,6 +359,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
             || !self.setup.absent.is_empty()
             || self.setup.kept.is_busy();
         let pause = if is_busy { TICK } else { TICK_IDLE };
-        self.tick_by(now + pause);
+        // The shards of a node tick together, so that they share a wake-up and a packet.
+        self.tick_by(now.next_multiple_of(pause));
     }
 }

@@ -71,6 +71,12 @@ impl ShardMachine for Echo {
             Input::Sip { bytes, .. } if &bytes[..] == b"slow" => {
                 std::thread::sleep(Duration::from_millis(9));
             }
+            Input::Sip { bytes, .. } if &bytes[..] == b"spin" => {
+                let start = std::time::Instant::now();
+                while start.elapsed() < STALL {
+                    std::hint::spin_loop();
+                }
+            }
             Input::Sip { bytes, .. } if &bytes[..] == b"stall" => {
                 self.deadline = Some(now + STALL);
                 self.stalled_at = Some(now);

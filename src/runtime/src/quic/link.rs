@@ -18,6 +18,7 @@
 //! cannot be repaired, whereas the shards resend the current state over a new link. A full short
 //! queue drops the frame. Malformed data closes the link. Only frame headers are parsed here.
 
+use std::iter;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -33,7 +34,7 @@ use super::FabricInput;
 use super::fabric::{Fabric, FabricEvent};
 use super::{revoke, rpc};
 use crate::stats::FabricCounters;
-use crate::util::JoinSetExt as _;
+use crate::util::{JoinSetExt as _, requeue};
 
 /// The capacity of the replication queue. If it fills up, the member is too slow and the link is
 /// closed.
@@ -303,6 +304,21 @@ fn concat_frames(frames: &[Bytes]) -> Bytes {
     }
 }
 
+/// Waits for frames, and appends them to `frames`. Returns their number, which is 0 once the queue
+/// has closed.
+async fn next_frames(queue: &mut mpsc::Receiver<Bytes>, frames: &mut Vec<Bytes>) -> usize {
+    let Some(first) = queue.recv().await else {
+        return 0;
+    };
+    // The shards that are about to run on this thread can add their frames to the same packet.
+    requeue().await;
+
+    let before = frames.len();
+    frames.push(first);
+    frames.extend(iter::from_fn(|| queue.try_recv().ok()).take(FRAMES_PER_WRITE - 1));
+    frames.len() - before
+}
+
 /// Writes queued frames to the replication stream. The `lane_*` counters refer to this stream.
 async fn write_replication(
     mut stream: quinn::SendStream,
@@ -310,7 +326,7 @@ async fn write_replication(
     counters: Arc<FabricCounters>,
 ) -> LinkEnd {
     let mut frames = Vec::with_capacity(FRAMES_PER_WRITE);
-    while queue.recv_many(&mut frames, FRAMES_PER_WRITE).await > 0 {
+    while next_frames(&mut queue, &mut frames).await > 0 {
         counters.lane_frames_out.add(frames.len() as u64);
         if let Err(error) = stream.write_chunk(concat_frames(&frames)).await {
             return LinkEnd::stream(error);
@@ -335,7 +351,7 @@ async fn write_short(
     let mut frames = Vec::with_capacity(FRAMES_PER_WRITE + 1);
     frames.push(Bytes::from_static(&[STREAM_FRAMES]));
     loop {
-        let count = queue.recv_many(&mut frames, FRAMES_PER_WRITE).await;
+        let count = next_frames(&mut queue, &mut frames).await;
         if count == 0 {
             return LinkEnd::stopping();
         }

@@ -36,8 +36,8 @@ struct Coalescer {
     interval: Option<Duration>,
     /// When the latest pause ended, or will end.
     woken_at: Instant,
-    /// The pauses so far.
-    pauses: u64,
+    /// Whether the links have yet to read what has arrived during the latest pause.
+    are_links_behind: bool,
 }
 
 impl Coalescer {
@@ -47,7 +47,7 @@ impl Coalescer {
             messages: 0,
             interval: None,
             woken_at: now,
-            pauses: 0,
+            are_links_behind: false,
         }
     }
 
@@ -69,7 +69,7 @@ impl Coalescer {
         };
 
         self.woken_at = (self.woken_at + interval).max(now);
-        self.pauses += u64::from(self.woken_at > now);
+        self.are_links_behind = self.woken_at > now;
         self.woken_at - now
     }
 }
@@ -81,9 +81,19 @@ pub(super) fn count_messages(count: usize) {
     COALESCER.set(coalescer);
 }
 
-/// Returns how often this thread has slept for the rest of an interval.
-pub(super) fn pauses() -> u64 {
-    COALESCER.get().pauses
+/// After a pause, lets the links read what has arrived during it. One turn of each shard and one
+/// packet to each member then serve the whole interval. Returns whether it has yielded.
+pub(super) async fn yield_to_links() -> bool {
+    if !COALESCER.get().are_links_behind {
+        return false;
+    }
+
+    tokio::task::yield_now().await;
+    COALESCER.set(Coalescer {
+        are_links_behind: false,
+        ..COALESCER.get()
+    });
+    true
 }
 
 /// Sleeps for the rest of the interval if the thread is busy. Its runtime calls this when
@@ -121,6 +131,6 @@ mod tests {
         // At a high rate, the socket buffer must not overflow during a pause.
         assert_eq!(pause(BUSY_MESSAGES * 20, WINDOW * 10), zero);
         assert_eq!(pause(0, WINDOW * 10 + work), INTERVAL_MIN - work);
-        assert_eq!(coalescer.pauses, 2);
+        assert!(coalescer.are_links_behind);
     }
 }

@@ -46,7 +46,7 @@ use crate::store::{StoreInput, StoreLink};
 use crate::udp::SipSocket;
 use crate::udp::local_addresses::LocalAddresses;
 use crate::util::memory_limit::MemoryMonitor;
-use crate::util::{Clock, Timer};
+use crate::util::{Clock, Timer, requeue};
 
 pub(crate) mod call_log;
 mod coalescing;
@@ -335,6 +335,12 @@ pub(crate) struct ShardLoop<M> {
     pacer: Pacer,
 }
 
+fn is_any_ready(sockets: &[SipSocket], cx: &mut Context<'_>) -> bool {
+    sockets
+        .iter()
+        .any(|socket| socket.poll_ready(cx).is_ready())
+}
+
 impl<M: ShardMachine> ShardLoop<M> {
     pub(crate) fn new(
         parts: ShardParts,
@@ -464,7 +470,6 @@ impl<M: ShardMachine> ShardLoop<M> {
             .unwrap_or_else(|| self.clock.now() + Duration::from_hours(1));
         timer.set(self.clock.wake_at(deadline));
 
-        let pauses = coalescing::pauses();
         let mut has_waited = false;
         poll_fn(|cx| {
             let is_due = timer.poll(cx).is_ready() || self.machine.has_queued_requests();
@@ -476,10 +481,12 @@ impl<M: ShardMachine> ShardLoop<M> {
         })
         .await;
 
-        if coalescing::pauses() != pauses {
-            // The links have yet to read what has arrived during the pause. If they do so first,
-            // one turn and one batch of replication serve the whole interval.
-            tokio::task::yield_now().await;
+        if coalescing::yield_to_links().await {
+            // The shards that have datagrams go first, because they forward most of them.
+            let has_datagrams = poll_fn(|cx| Poll::Ready(is_any_ready(&self.sockets, cx))).await;
+            if !has_datagrams {
+                requeue().await;
+            }
             poll_fn(|cx| Poll::Ready(self.take_inputs(cx))).await;
         }
         has_waited
@@ -493,7 +500,7 @@ impl<M: ShardMachine> ShardLoop<M> {
         let streams_max = limit(self.stream_inputs.is_empty(), STREAMS_PER_TURN);
         let locals_max = limit(self.local_inputs.is_empty(), LOCALS_PER_TURN);
 
-        // Every source is polled even if an earlier one is ready, so that each fills its batch.
+        // Every queue is polled even if an earlier one is ready, so that each fills its batch.
         let queues = &mut self.queues;
         let mut ready = queues
             .fabric
@@ -510,10 +517,7 @@ impl<M: ShardMachine> ShardLoop<M> {
         if let Some(link) = &mut self.store {
             ready |= link.poll_written(cx).is_ready();
         }
-        for socket in &self.sockets {
-            ready |= socket.poll_ready(cx).is_ready();
-        }
-        ready
+        ready || is_any_ready(&self.sockets, cx)
     }
 
     /// Processes available inputs up to the per-turn limits, then executes the outputs.

@@ -5,12 +5,16 @@
 //! once all threads together would leave half of it idle.
 //!
 //! Both rules are leaky buckets. Each thread's *backlog* grows while the thread runs, and shrinks
-//! while it waits. The work of any thread extends the time for which the shards stay apart.
+//! while it waits. The CPU time of any thread extends the time for which the shards stay apart.
+//!
+//! A thread that the host has paused or preempted seems to run, but more threads would only cost
+//! more. Its running time therefore counts only in proportion to its CPU time.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use callring_proto::base::time::{Duration, Instant};
+use rustix::time::{ClockId, clock_gettime};
 
 use crate::util::Clock;
 
@@ -20,10 +24,13 @@ const BACKLOG_MAX: Duration = Duration::from_millis(15);
 /// Waiting reduces the backlog this many times faster than work raises it, so the backlog grows on
 /// a thread that is more than three quarters busy.
 const WAIT_WEIGHT: u32 = 3;
-/// Work keeps the shards apart for this multiple of its duration.
+/// Running time counts up to this multiple of the CPU time.
+const PREEMPTION_FACTOR: u32 = 3;
+/// Reading the CPU time is a system call, so it is done once per this much running time.
+const SAMPLE: Duration = Duration::from_millis(2);
+/// CPU time keeps the shards apart for this multiple of its duration.
 const WORK_WEIGHT: u32 = 2;
-/// The shortest time for which a backlog keeps the shards apart. A pause of the host looks like a
-/// backlog, so only work can keep them apart for longer.
+/// The shortest time for which a backlog keeps the shards apart.
 const APART_MIN: Duration = Duration::from_millis(100);
 /// The longest that past work keeps the shards apart.
 const APART_MAX: Duration = Duration::from_secs(2);
@@ -38,7 +45,15 @@ thread_local! {
 struct ThreadMeter {
     /// The time up to which work and waiting are counted, or `None` before the thread's first work.
     counted_until: Option<Instant>,
+    /// The running time of the current sample.
+    running: Duration,
+    /// The thread's CPU time at the start of the current sample.
+    cpu_time: Duration,
     backlog: Duration,
+}
+
+fn thread_cpu_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
 
 impl ThreadMeter {
@@ -46,11 +61,20 @@ impl ThreadMeter {
         now.since(self.counted_until.replace(now).unwrap_or(now))
     }
 
-    /// Counts the time since the last call as work, and returns it.
-    fn count_work(&mut self, now: Instant) -> Duration {
-        let work = self.advance(now);
-        self.backlog = (self.backlog + work).min(BACKLOG_MAX);
-        work
+    /// Counts the time since the last call as work. Returns the CPU time of the sample that this
+    /// completes, or else zero.
+    fn count_work(&mut self, now: Instant, read_cpu_time: impl Fn() -> Duration) -> Duration {
+        let running = self.advance(now);
+        self.running += running;
+        if self.running < SAMPLE {
+            return Duration::ZERO;
+        }
+
+        let running = std::mem::take(&mut self.running);
+        let before = std::mem::replace(&mut self.cpu_time, read_cpu_time());
+        let used = self.cpu_time.saturating_sub(before).min(running);
+        self.backlog = (self.backlog + running.min(used * PREEMPTION_FACTOR)).min(BACKLOG_MAX);
+        used
     }
 
     /// Counts the time since the last call as waiting.
@@ -90,7 +114,7 @@ impl Placement {
     /// shard calls it before a turn, and each thread before it waits.
     pub(super) fn update(&self) -> Place {
         let mut meter = METER.get();
-        let place = self.update_at(&mut meter, self.clock.now());
+        let place = self.update_at(&mut meter, self.clock.now(), thread_cpu_time);
         METER.set(meter);
         place
     }
@@ -102,8 +126,13 @@ impl Placement {
         METER.set(meter);
     }
 
-    fn update_at(&self, meter: &mut ThreadMeter, now: Instant) -> Place {
-        let work = meter.count_work(now);
+    fn update_at(
+        &self,
+        meter: &mut ThreadMeter,
+        now: Instant,
+        read_cpu_time: impl Fn() -> Duration,
+    ) -> Place {
+        let work = meter.count_work(now, read_cpu_time);
         let latest = now + APART_MAX;
         let extend = |until: u64| {
             let mut until = Instant::from_nanos(until);
@@ -126,6 +155,11 @@ mod tests {
     use super::Place::{OwnThread, SharedThread};
     use super::*;
 
+    /// Like `update_at`, for a thread that is never preempted.
+    fn update(placement: &Placement, meter: &mut ThreadMeter, now: Instant) -> Place {
+        placement.update_at(meter, now, || now.since(Instant::START))
+    }
+
     /// Runs phases of whole seconds, in which each of `threads` works for a percentage of every
     /// millisecond. Returns the place at the end of each phase.
     fn places(shards: u16, phases: &[(u64, usize, u64)]) -> Vec<Place> {
@@ -137,7 +171,7 @@ mod tests {
             for _ in 0..seconds * 1_000 {
                 for meter in &mut meters[..threads] {
                     meter.count_wait(now);
-                    place = placement.update_at(meter, now + Duration::from_micros(percent * 10));
+                    place = update(&placement, meter, now + Duration::from_micros(percent * 10));
                 }
                 now += Duration::from_millis(1);
             }
@@ -163,21 +197,41 @@ mod tests {
         let placement = Placement::new(2, Clock::start());
         let mut meter = ThreadMeter::default();
         meter.count_wait(Instant::START);
-        let mut place_after = |work| placement.update_at(&mut meter, Instant::START + work);
+        let mut place_after = |work| update(&placement, &mut meter, Instant::START + work);
         assert_eq!(place_after(BACKLOG_MAX / 2), SharedThread);
         assert_eq!(place_after(BACKLOG_MAX), OwnThread);
     }
 
     #[test]
-    fn shards_return_soon_after_a_pause_of_the_host() {
+    fn pause_of_the_host_leaves_the_shards_together() {
+        let placement = Placement::new(2, Clock::start());
+        let mut meter = ThreadMeter::default();
+        meter.count_wait(Instant::START);
+        let resumed = Instant::START + BACKLOG_MAX * 10;
+        let place = placement.update_at(&mut meter, resumed, || SAMPLE);
+        assert_eq!(place, SharedThread);
+    }
+
+    #[test]
+    fn thread_that_is_saturated_with_half_a_core_moves_the_shards_apart() {
+        let placement = Placement::new(2, Clock::start());
+        let mut meter = ThreadMeter::default();
+        meter.count_wait(Instant::START);
+        let now = Instant::START + BACKLOG_MAX;
+        let place = placement.update_at(&mut meter, now, || BACKLOG_MAX / 2);
+        assert_eq!(place, OwnThread);
+    }
+
+    #[test]
+    fn shards_return_soon_after_one_long_turn() {
         let placement = Placement::new(2, Clock::start());
         let mut meter = ThreadMeter::default();
         meter.count_wait(Instant::START);
         let resumed = Instant::START + BACKLOG_MAX;
-        assert_eq!(placement.update_at(&mut meter, resumed), OwnThread);
+        assert_eq!(update(&placement, &mut meter, resumed), OwnThread);
 
         let later = resumed + APART_MIN * 2;
         meter.count_wait(later);
-        assert_eq!(placement.update_at(&mut meter, later), SharedThread);
+        assert_eq!(update(&placement, &mut meter, later), SharedThread);
     }
 }

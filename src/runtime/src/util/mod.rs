@@ -19,6 +19,7 @@ pub mod memory_limit;
 #[cfg(feature = "server")]
 pub mod metrics;
 pub mod pem;
+mod requeue;
 mod spawn;
 mod stream;
 pub mod text_file;
@@ -41,6 +42,7 @@ pub use self::dscp::Dscp;
 pub use self::finding::{Finding, Level};
 pub use self::lock::locked;
 pub(crate) use self::lock::{read_locked, write_locked};
+pub(crate) use self::requeue::requeue;
 #[cfg(feature = "server")]
 pub use self::spawn::blocking;
 pub use self::spawn::{HandleExt, JoinSetExt, spawn, spawn_blocking};

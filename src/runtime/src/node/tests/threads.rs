@@ -29,7 +29,7 @@ async fn shards_share_a_thread_except_while_it_is_busy() {
     let moves = async {
         wait_until_together().await;
         while threads(&client).await != ["callring-0", "callring-1"] {
-            client.send(b"stall").await.unwrap();
+            client.send(b"spin").await.unwrap();
         }
         wait_until_together().await;
     };
