@@ -90,3 +90,15 @@ pub fn micros(span: Duration) -> u64 {
 pub fn millis(span: Duration) -> u32 {
     u32::try_from(span.as_millis()).unwrap_or(u32::MAX)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn periodic_timers_that_start_apart_fire_together() {
+        let at = |ms| Instant::START + Duration::from_millis(ms);
+        let next = [0, 1, 49, 50].map(|ms| at(ms).next_multiple_of(Duration::from_millis(50)));
+        assert_eq!(next, [50, 50, 50, 100].map(at));
+    }
+}

@@ -57,8 +57,6 @@ trait ScanFilter {
     type Entry;
     /// Whether the scan covers named records, such as users' bindings, instead of calls.
     const IS_NAMED: bool;
-    /// Whether the listing must have the entries of the lowest ranks, and not just any.
-    const IS_RANKED: bool = false;
     fn limit(&self) -> usize;
     fn rank(_entry: &Self::Entry) -> u64 {
         0
@@ -75,7 +73,6 @@ trait ScanFilter {
 impl ScanFilter for CallFilter {
     type Entry = CallSummary;
     const IS_NAMED: bool = false;
-    const IS_RANKED: bool = true;
 
     fn limit(&self) -> usize {
         self.limit
@@ -340,8 +337,8 @@ impl<F: ScanFilter> ListScan<F> {
             let has_segments = self.next_segment < RING_SEGMENTS;
             let best = self.candidates.peek().map(|Reverse(candidate)| *candidate);
             match best {
-                // Any segment may have the newest call.
-                Some((least_rank, key)) if !has_segments || !F::IS_RANKED => {
+                // Any segment may have the newest call, whereas any users may be listed.
+                Some((least_rank, key)) if !has_segments || F::IS_NAMED => {
                     if !self.has_room_for(least_rank) {
                         return true;
                     }

@@ -46,7 +46,7 @@ use crate::stats::NodeCounters;
 use crate::store::{Health, Recovery};
 use crate::tasks::Tasks;
 use crate::udp::local_addresses::LocalAddresses;
-use crate::util::memory_limit::MemoryMonitor;
+use crate::util::memory_limit::{MemoryMonitor, ResidentSize};
 use crate::util::{Clock, locked, spawn};
 
 /// How long startup waits for other members to appear after a seed has responded.
@@ -269,6 +269,7 @@ impl NodeRuntime {
             local_addresses: Arc::new(local_addresses),
             dialer,
             peer_reports: self.peer_reports.clone(),
+            resident_size: ResidentSize::new(),
             me,
             listeners: listeners.to_vec(),
             join_deadline,
@@ -452,6 +453,7 @@ struct ShardLauncher<'a> {
     local_addresses: Arc<LocalAddresses>,
     dialer: Dialer,
     peer_reports: Arc<PeerReports>,
+    resident_size: Arc<ResidentSize>,
     me: MemberId,
     listeners: Vec<Listener>,
     /// Until when the shards may drop SIP while they wait for links to other members.
@@ -503,12 +505,7 @@ impl ShardLauncher<'_> {
             dns: DnsRunner::new(self.runtime.counters.clone()),
             dialer: self.dialer.clone(),
             peer_reports: self.peer_reports.clone(),
-            memory: MemoryMonitor::new(
-                config
-                    .apps
-                    .configured_quotas()
-                    .and_then(|quotas| quotas.memory_mb),
-            ),
+            memory: MemoryMonitor::new(self.resident_size.clone(), &config.apps),
         }
     }
 

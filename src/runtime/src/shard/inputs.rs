@@ -26,7 +26,6 @@ use super::{
 };
 use crate::quic::IDLE_TIMEOUT;
 use crate::udp::Received;
-use crate::util::memory_limit::MemoryMonitor;
 
 /// How far the time of a turn may lag behind the clock when a datagram is read.
 const TURN_LAG_MAX: Duration = Duration::from_millis(100);
@@ -161,9 +160,7 @@ impl<M: ShardMachine> ShardLoop<M> {
                 self.machine.handle(now, input);
             }
             LocalInput::ReloadApps(apps, done) => {
-                self.memory = MemoryMonitor::new(
-                    apps.configured_quotas().and_then(|quotas| quotas.memory_mb),
-                );
+                self.memory.reload(&apps);
                 if let Some(shard) = self.machine.shard() {
                     shard.set_apps(*apps, now);
                 }
