@@ -15,7 +15,7 @@ jobs:
         part: [
           combined-1, combined-2, combined-3, combined-4, reverts,
           simulator, virtual-ip, store-faults-1, store-faults-2, store-faults-3, store-faults-4,
-          store-faults-5, random-faults, interop, releases, engines,
+          store-faults-5, random-faults, interop, transfers, releases, engines,
           fuzz, features, connections-1, connections-2, vip-service,
           crowds, applications, power-cuts, soak, capacity, schedules, two-nodes-1, two-nodes-2,
           three-nodes, five-nodes-1, five-nodes-2, recordings

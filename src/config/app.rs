@@ -279,6 +279,9 @@ impl AppConfig {
 
     /// Indexes the routes for calls.
     pub(super) fn dial_plan(&self) -> DialPlan {
-        DialPlan::new(self.routing.clone())
+        DialPlan::new(RoutingConfig {
+            serves_unrouted: self.kind != AppKind::B2bua,
+            ..self.routing.clone()
+        })
     }
 }

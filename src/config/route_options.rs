@@ -4,7 +4,9 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use callring_apps::routing::{FailoverPolicy, REGISTERED, Route, RoutingConfig, Transfers};
+use callring_apps::routing::{
+    EarlyMedia, FailoverPolicy, REGISTERED, Route, RoutingConfig, Transfers,
+};
 use callring_runtime::config_reader::Validator;
 
 use super::app::AppKind;
@@ -42,6 +44,9 @@ pub(super) fn validate(
             Transfers::Auto,
         );
         route.is_emergency = keys::route::EMERGENCY.value(raw);
+        if !keys::route::EARLY_MEDIA.value(raw) {
+            route.early_media = EarlyMedia::Withhold;
+        }
         route.permit = pbx_rules::permits(check, keys::route::PERMIT.given(raw));
 
         if is_b2bua(route, kind) {
@@ -54,7 +59,8 @@ pub(super) fn validate(
             || keys::route::HASH_ON.given(raw).is_some()
         {
             let text = "only b2bua routes have `emergency`, `retry_on`, `retry_after_ringing`, \
-                        `progress_timeout_s`, `transfers`, `permit`, `auth` and `hash_on`";
+                        `progress_timeout_s`, `early_media`, `transfers`, `permit`, `auth` and \
+                        `hash_on`";
             check.problems.push(raw.problem(text));
         }
     }
@@ -65,6 +71,7 @@ fn has_b2bua_options(route: &Route) -> bool {
     route.failover != FailoverPolicy::default()
         || route.rings_again
         || route.is_emergency
+        || route.early_media == EarlyMedia::Withhold
         || route.transfers == Transfers::Execute
         || !route.permit.is_empty()
 }

@@ -549,6 +549,13 @@ impl Apps {
         self.all().find(|app| app.name() == name)
     }
 
+    /// Like [`Self::named`], but returns the default application if there is no name.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn named_or_default(&self, name: Option<&str>) -> Option<&Arc<dyn AnyApp>> {
+        name.map_or(Some(&self.first), |name| self.named(name))
+    }
+
     /// Returns the application for the call that `request` starts, and [`AppSelection::early`].
     ///
     /// # Errors

@@ -42,6 +42,7 @@ mod refer;
 mod reinvite;
 mod relay_need;
 pub(crate) mod relay_queue;
+mod relay_tones;
 mod replacement;
 mod replaces;
 mod ringing;
@@ -295,7 +296,9 @@ impl App for B2bua {
     }
 
     fn on_event(&self, call: &mut Call<'_, State>, event: Event) {
-        handle_event(&*self.router, call, event);
+        if replacement::reject_other_encryption(call, &event) == Dispatch::Continue {
+            handle_event(&*self.router, call, event);
+        }
         take_due_steps(&*self.router, call);
     }
 }

@@ -9,6 +9,7 @@ mod bundle;
 pub(crate) mod codecs;
 pub mod commands;
 pub mod conference;
+pub(crate) mod dtmf;
 pub(crate) mod interworking;
 pub(crate) mod ivr;
 pub(crate) mod line_session;

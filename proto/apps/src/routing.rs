@@ -19,6 +19,7 @@ pub mod peers;
 mod placement;
 pub mod route_webhook;
 mod router;
+pub(crate) mod synthetic_invite;
 pub mod template;
 mod transfer_rules;
 
@@ -30,7 +31,7 @@ pub use self::dialler::FailoverPolicy;
 pub use self::header_policy::{AddressField, HeaderPolicy, is_reserved};
 pub use self::peers::Peer;
 pub use self::placement::PlacementRule;
-pub use self::router::{Balance, Plan, Redirects, Router};
+pub use self::router::{ApplicationRoute, Balance, EarlyMedia, Plan, Redirects, Router};
 pub use self::transfer_rules::{TransferRules, Transfers};
 
 /// The name of the application that bridges a route's calls.

@@ -255,7 +255,7 @@ impl SipCall {
         }
 
         if self.is_full() {
-            self.evict_rejected_leg();
+            self.evict_ended_leg();
         }
         if self.is_full() || id == LegId::NONE {
             return Err(CallError::TooMany);
@@ -268,15 +268,18 @@ impl SipCall {
         Ok(())
     }
 
-    /// Removes the oldest rejected leg besides the first leg, so that hunting through many busy
-    /// targets can continue. Such a leg only absorbs retransmissions of the rejection.
-    fn evict_rejected_leg(&mut self) {
-        let is_rejected = |entry: &LegEntry| {
-            let leg = &entry.leg;
-            leg.has_dial_failed() && !leg.is_cancelled() && leg.is_drained()
-        };
-        if let Some(index) = self.others.iter().position(is_rejected) {
+    /// Removes a leg that has ended, other than the first leg, so that a ring group can go on
+    /// dialling. Such a leg only handles retransmissions. The oldest one that was never answered is
+    /// preferred, because any other may still be retransmitting its BYE.
+    fn evict_ended_leg(&mut self) {
+        let has_ended = |entry: &LegEntry| entry.leg.ended().is_some() && entry.leg.is_drained();
+        let has_failed = |entry: &LegEntry| has_ended(entry) && entry.leg.has_dial_failed();
+
+        if let Some(index) = self.others.iter().position(has_failed) {
             self.others.remove(index);
+        } else if let Some(index) = self.others.iter().position(has_ended) {
+            let entry = self.others.remove(index);
+            self.removed.push(entry.dialog_hash());
         }
     }
 

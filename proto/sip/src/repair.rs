@@ -1,16 +1,18 @@
 //! Rewrites a malformed message whose meaning is clear into a well-formed one (SIP.md S10).
 //!
-//! A request can be rejected with 400, so only repeated identical fields are removed from it. A
-//! response cannot be rejected, and a dropped 2xx leaves the callee without an ACK. The result has
-//! new bytes, so that replicated call state and other cluster members see only well-formed
-//! messages.
+//! A request can be rejected with 400, so only its line ends and repeated identical fields are
+//! repaired. A response cannot be rejected, and a dropped 2xx leaves the callee without an ACK. The
+//! result has new bytes, so that replicated call state and other cluster members see only
+//! well-formed messages.
 
 use std::borrow::Cow;
 
 use bytes::Bytes;
 
+use crate::dialog::body::find_sdp;
 use crate::header::{HeaderName, NameAddr, Params, Via};
 use crate::message::Message;
+use crate::method::Method;
 use crate::scan;
 use callring_base::limits;
 
@@ -25,10 +27,67 @@ pub fn repair(bytes: &Bytes) -> Option<Message> {
     let text = bytes.trim_ascii_start();
     let repaired = if text.starts_with(b"SIP/2.0 ") {
         repair_response(text)?
+    } else if let Some(request) = with_carriage_returns(text) {
+        request
     } else {
         without_repeated_fields(&Message::parse_with_repeated_fields(bytes.clone())?)?
     };
     Message::parse(repaired.into()).ok()
+}
+
+/// Repairs a message that has been parsed from `bytes`, but whose SDP would be lost: it lacks a
+/// Content-Type, or its Content-Length is too small. Returns `None` for any other message.
+#[inline]
+#[must_use]
+pub fn recover_sdp(message: &Message, bytes: &[u8]) -> Option<Message> {
+    let has_excess = bytes.len() > message.bytes().len();
+    let lacks_type = !message.body().is_empty() && message.content_type().is_none();
+    if has_excess || lacks_type {
+        with_whole_sdp(message, bytes)
+    } else {
+        None
+    }
+}
+
+/// Rewrites a message with all bytes after its head as the body, if those are SDP.
+#[cold]
+fn with_whole_sdp(message: &Message, bytes: &[u8]) -> Option<Message> {
+    use Method::{Ack, Invite, Prack, Update};
+
+    let (head, body) = split_head(bytes.trim_ascii_start());
+    let lines = || body.trim_ascii().split(|byte| *byte == b'\n');
+    let is_field = |line: &[u8]| matches!(line.trim_ascii(), [] | [b'a'..=b'z', b'=', ..]);
+    let is_sdp = lines().next()?.trim_ascii() == b"v=0" && lines().all(is_field);
+
+    let is_complete = message.sdp().trim_ascii() == body.trim_ascii();
+    let has_other_type = message
+        .content_type()
+        .is_some_and(|content_type| find_sdp(content_type, body).is_none());
+    let may_have_sdp = matches!(message.method(), Invite | Ack | Prack | Update);
+    if !is_sdp || is_complete || has_other_type || !may_have_sdp {
+        return None;
+    }
+
+    let mut head = format!("{}\r\n", head.lines().next()?);
+    for field in message.fields() {
+        if !matches!(
+            field.name,
+            HeaderName::ContentType | HeaderName::ContentLength
+        ) {
+            head.extend([field.name_text, ": ", field.value, "\r\n"]);
+        }
+    }
+    head.push_str("Content-Type: application/sdp\r\n");
+    head.extend(["Content-Length: ", &body.len().to_string(), "\r\n\r\n"]);
+    Message::parse([head.as_bytes(), body].concat().into()).ok()
+}
+
+/// Rewrites a request whose head has no CR at all. A mixture of line ends would be ambiguous.
+fn with_carriage_returns(bytes: &[u8]) -> Option<Vec<u8>> {
+    let (head, body) = split_head(bytes);
+    let original = bytes.get(..bytes.len().checked_sub(body.len())?)?;
+    let is_plain = original.ends_with(b"\n\n") && !original.contains(&b'\r');
+    is_plain.then(|| [head.replace('\n', "\r\n").as_bytes(), b"\r\n\r\n", body].concat())
 }
 
 /// Rewrites a request with one copy of each single-valued field. Returns `None` if the copies of a

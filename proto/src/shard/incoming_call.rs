@@ -10,6 +10,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use callring_app::internal_dialog::{APPLICATION_FIELD, is_internal};
 use callring_app::{AnyApp, Source};
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
@@ -62,8 +63,8 @@ pub(crate) fn create(
     let flow = &initial.flow;
     let selected = select_app(cx, invite, flow)?;
 
-    let is_unverified =
-        selected.user.is_none() && cx.apps.is_unverified(invite, cx.peers.source_of(flow));
+    let is_anonymous = selected.user.is_none() && !is_internal(flow);
+    let is_unverified = is_anonymous && cx.apps.is_unverified(invite, cx.peers.source_of(flow));
     if is_unverified && let Err(label) = cx.admission().admit_unverified(invite, flow, now) {
         cx.reject_unavailable(invite, flow, label);
         return None;
@@ -120,7 +121,7 @@ pub(crate) fn create(
         authenticated,
         ..PendingSetup::default()
     };
-    let budget = if selected.user.is_none() {
+    let budget = if is_anonymous {
         SendBudget::of(cx, invite, flow)
     } else {
         None
@@ -237,6 +238,9 @@ pub(crate) fn select_app(
     request: &Message,
     flow: &Flow,
 ) -> Option<SelectedApp> {
+    if is_internal(flow) {
+        return select_named_app(cx, request, flow);
+    }
     if cx.authenticator().look_up_user_or_reject(request, flow) != LookupStatus::Ready {
         return None;
     }
@@ -282,6 +286,23 @@ pub(crate) fn select_app(
             None
         }
     }
+}
+
+/// Selects the application that an internal INVITE names. The call that has sent it has checked the
+/// rights (SIP.md S7.3).
+fn select_named_app(cx: &mut ShardContext, invite: &Message, flow: &Flow) -> Option<SelectedApp> {
+    let name = invite.header_named(APPLICATION_FIELD);
+    let Some(app) = cx.apps.named_or_default(name).cloned() else {
+        cx.reject(invite, flow, 404, "not_served");
+        return None;
+    };
+
+    Some(SelectedApp {
+        app,
+        replicates_early: Some(true),
+        user: None,
+        nonce_hash: None,
+    })
 }
 
 /// Returns the counter label of the limit that prevents this call, if any.

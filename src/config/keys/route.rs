@@ -157,6 +157,10 @@ declare_keys! {
     const PROGRESS_TIMEOUT_S: Key<Number<NoDefault>> =
         Key::optional_number("progress_timeout_s", 1..=RING_S_MAX).example("8");
 
+    /// Whether the caller gets the targets' early media. With `false`, it gets 180 without SDP
+    /// until the answer, and plays its own ringback tone. Default: {default}.
+    const EARLY_MEDIA: Key<Boolean> = Key::boolean("early_media", true);
+
     /// Like `transfers` of a peer, for both parties of the route's calls. With "pass", only those
     /// of a peer with "execute" are executed. Default: the peers decide.
     const TRANSFERS: Key<Text> = Key::text("transfers", None).example(r#""pass""#);

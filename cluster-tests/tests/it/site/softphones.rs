@@ -19,4 +19,14 @@ scenarios! {
     mod pjsip {
         "phone-attended-transfer-pjsip" => attended_transfer_replaces_a_call_at_another_node,
     }
+
+    mod long {
+        mod rtpengine {
+            "phone-transfer-table-pjsip" => pjsip_transfers_every_call_to_every_target,
+
+            mod baresip {
+                "phone-transfer-table-baresip" => transfers_every_call_to_every_target,
+            }
+        }
+    }
 }

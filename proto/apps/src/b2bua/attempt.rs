@@ -32,7 +32,7 @@ use super::{
 };
 use crate::common::{Headers, check_limits, is_among, uri_of};
 use crate::routing::dialler::internal::{
-    InternalTarget, NOT_REPLACEABLE, TransferPolicy, log_joined_call,
+    InternalTarget, NOT_REPLACEABLE, TransferPolicy, is_internal_field, log_joined_call,
 };
 use crate::routing::dialler::resolve_local;
 use crate::routing::dialler::rights::{ChosenBy, Priority, Target};
@@ -40,7 +40,7 @@ use crate::routing::dialog_id::USER_TO_USER;
 use crate::routing::dialog_lookup::FoundDialog;
 use crate::routing::identity::{Party, Trust};
 use crate::routing::route_webhook::RouteResponse;
-use crate::routing::{FailoverPolicy, Plan, Router, peers, route_webhook};
+use crate::routing::{EarlyMedia, FailoverPolicy, Plan, Router, peers, route_webhook};
 
 /// How often a target is dialled again because the call's owner failed while it was ringing.
 const TAKEOVER_RETRIES_MAX: u8 = 3;
@@ -254,7 +254,7 @@ pub(super) fn dial_named_dialog(
 }
 
 /// Dials another call over an internal leg. That call puts our caller in the place of one of its
-/// own dialogs.
+/// own dialogs, or is a new call of an application.
 fn dial_internal(
     router: &dyn Router,
     call: &mut Call<'_>,
@@ -270,10 +270,19 @@ fn dial_internal(
     let mut dial = internal.invite(call, caller, transfers);
     dial.body = body_of(invite);
 
-    let fields = call.state.header_policy.passed(invite).into_iter();
-    dial.headers
-        .extend(fields.filter(|(name, _)| is_among(name, &[USER_TO_USER])));
-    if call.state.parties.caller.hides_name() {
+    // An application gets the header fields of a new call, and an existing call only user data.
+    let policy = &call.state.header_policy;
+    let mut fields = policy.passed(invite);
+    if internal.is_application() {
+        fields = policy.with_added(fields, invite);
+        fields.retain(|(name, _)| !is_internal_field(name));
+        dial.max_forwards = invite.max_forwards().unwrap_or(70).saturating_sub(1);
+    } else {
+        fields.retain(|(name, _)| is_among(name, &[USER_TO_USER]));
+    }
+    let has_privacy = fields.iter().any(|(name, _)| is_among(name, &["Privacy"]));
+    dial.headers.extend(fields);
+    if call.state.parties.caller.hides_name() && !has_privacy {
         dial = dial.header("Privacy", "id");
     }
 
@@ -312,6 +321,7 @@ pub(super) fn stop_dialling(call: &mut Call<'_>) {
     call.state.rings_again = false;
     call.state.is_emergency = false;
     call.state.forwards = 0;
+    call.state.early_media = EarlyMedia::default();
 }
 
 /// Applies the routing webhook's response and starts dialling.
@@ -520,7 +530,18 @@ pub(super) fn on_progress(router: &dyn Router, call: &mut Call<'_>, message: &Me
     ringing::on_rung(router, call);
 
     let mut reply = forwarded_reply(call, message);
-    if has_sdp(message) {
+    // If the caller has made no offer, the SDP is one, and the callee may need its answer to go on.
+    let has_offered = invite_being_dialled(call).is_some_and(|invite| has_sdp(&invite));
+    if call.state.early_media == EarlyMedia::Withhold && has_offered {
+        reply.body = None;
+        reply
+            .headers
+            .retain(|(name, _)| !is_among(name, &["P-Early-Media"]));
+        if reply.status == 183 {
+            reply.status = 180;
+            reply.reason = None;
+        }
+    } else if has_sdp(message) {
         delayed_offer::on_provisional(call, message);
 
         let leg = call.dialled();

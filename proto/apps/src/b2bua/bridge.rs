@@ -15,7 +15,7 @@ use super::legs::user_of;
 use super::state::Call;
 use crate::common::{Body, Fields};
 use crate::media::relay_session::CallSide;
-use crate::routing::dialler::internal::REQUEST_FIELD;
+use crate::routing::dialler::internal::is_internal_field;
 use crate::routing::dialler::is_last_resort;
 use crate::routing::header_policy;
 use crate::routing::identity::IdentityFilter;
@@ -52,7 +52,7 @@ pub(super) fn complete_invite(call: &mut Call<'_>, dial: Dial, invite: &Message)
     let mut headers = filter.initial_headers(policy, invite, user.as_deref());
     headers.extend(header_policy::forwarded_require(invite));
     if is_internal(&dialog.flow) {
-        headers.retain(|(name, _)| name != REQUEST_FIELD);
+        headers.retain(|(name, _)| !is_internal_field(name));
     }
 
     // The core offers 100rel without SDP only on request, because an offer in a reliable

@@ -15,7 +15,8 @@ use super::legs::dialled_user;
 use super::state::Call;
 use super::{forking, plan, transfer};
 use crate::common::{is_among, uri_of};
-use crate::routing::{HeaderPolicy, Router};
+use crate::routing::synthetic_invite::invite_for;
+use crate::routing::{AddressField, HeaderPolicy, Router};
 
 /// The maximum number of times that one call or transfer is forwarded.
 const FORWARDS_MAX: u8 = 5;
@@ -79,7 +80,10 @@ pub(super) fn on_redirect(
         .as_ref()
         .map_or("", |contact| contact.uri.without_headers());
     let to = routed.first().map_or(first_contact, String::as_str);
-    let request = plan::invite_for(to, &forwarder, &Vec::new(), &[]);
+    // A route can select forwarded calls by this field.
+    let diversion = format!("{forwarder};reason={}", reason_of(response));
+    let fields = vec![("Diversion".to_owned(), diversion)];
+    let request = invite_for(to, &forwarder, &fields, &[]);
     // A loop through a carrier returns as a new call, with the count in Diversion.
     let forwards = diversion_count(invite).saturating_add(call.state.forwards);
     let routed = match &request {
@@ -146,7 +150,7 @@ fn may_follow(
     }
 
     // A route's webhook may reject the call, so its targets alone give no right.
-    plan::invite_for(contact, forwarder, &Vec::new(), &[])
+    invite_for(contact, forwarder, &Vec::new(), &[])
         .and_then(|request| router.route(&request, source).ok())
         .is_some_and(|plan| plan.webhook.is_none() && plan.targets.iter().any(is_contact))
 }
@@ -194,13 +198,19 @@ fn add_diversion(policy: &mut HeaderPolicy, forwarder: &str, response: &Message,
         return;
     }
 
-    // RFC 5806 4: the reason is the only part of the UA's own value that can be trusted.
-    let received = response.header_named("Diversion").unwrap_or_default();
-    let reason = ["unconditional", "user-busy", "no-answer"]
-        .into_iter()
-        .find(|reason| received.contains(reason))
-        .unwrap_or("deflection");
-
+    // A route's From is the forwarder's public number. A carrier does not know its extension.
+    let forwarder = policy.address(AddressField::From).unwrap_or(forwarder);
+    let reason = reason_of(response);
     let value = format!("{forwarder};reason={reason};counter={count}");
     policy.add.push(("Diversion".to_owned(), value));
+}
+
+/// Returns the reason in the Diversion field of a redirect (RFC 5806 4). It is the only part of the
+/// UA's own value that can be trusted.
+fn reason_of(response: &Message) -> &'static str {
+    let received = response.header_named("Diversion").unwrap_or_default();
+    ["unconditional", "user-busy", "no-answer"]
+        .into_iter()
+        .find(|reason| received.contains(reason))
+        .unwrap_or("deflection")
 }

@@ -31,18 +31,18 @@ use super::relay_queue::{
     SECOND_SESSION, choose_session, other_session, with_b2bua,
 };
 use super::state::TransferStage;
-use super::{B2bua, State, attempt, peer_profiles, reinvite, replacement};
+use super::{B2bua, State, attempt, peer_profiles, reinvite, relay_tones, replacement};
 use crate::common::unavailable;
 use crate::media::commands::{MediaEvent, MediaResponse, STEPS_SKIPPED, StepResult};
 use crate::media::interworking::{self, Offerer, Recipient};
 use crate::media::profile::{Requirement, drops_encryption};
+use crate::media::relay_session::RelayStep;
 pub use crate::media::relay_session::{CallSide, RelayOp, RelayRequest, RelayedSdp, TASK};
-use crate::media::relay_session::{RelaySession, RelayStep};
 use crate::media::sdp::{is_equivalent, is_hold, is_ipv6};
 #[doc(hidden)]
 pub use crate::media::{
     profile::{KeyExchange, LegProfile},
-    relay_session::RelayContext,
+    relay_session::{RelayContext, RelayTone},
 };
 use crate::routing::dialler::internal::is_internal_leg;
 use crate::routing::{Router, route_webhook};
@@ -101,11 +101,15 @@ impl Relay {
             let key = call.id();
             tracing::warn!(?key, "an endpoint turned off media encryption on its leg");
         }
-        self.handle_event(call, event);
+        if relay_tones::convert_digit(call, &event) == Dispatch::Continue {
+            self.handle_event(call, event);
+        }
     }
 
     /// Makes all progress that is possible, and sends the engine request that is needed next.
     pub(super) fn resume(&self, call: &mut Call<'_, Relayed>) {
+        relay_tones::start_ringback(call);
+
         // Only one engine request is outstanding at a time. Its response resumes the call.
         if call.state.outstanding.is_some() {
             return;
@@ -119,6 +123,11 @@ impl Relay {
         };
         if let Err(needed) = needed {
             send_to_engine(call, needed, hold);
+        } else if let Some((index, digit)) = relay_tones::take_digit(call) {
+            send_to_engine(call, NeededOp::new(index, RelayOp::Attend), None);
+            if let Some(context) = &mut call.state.context {
+                context.tone = Some(digit);
+            }
         }
     }
 
@@ -207,6 +216,10 @@ impl Relay {
                 }
                 return;
             }
+            Event::Task {
+                id: relay_tones::RINGBACK_TASK,
+                ..
+            } => return,
             Event::Timer(RESYNC_TIMER) => state.paused = false,
             Event::Signal(body)
                 if matches!(serde_json::from_slice(body), Ok(MediaEvent::Lost {})) =>
@@ -315,6 +328,7 @@ impl Relay {
 
         let invite = transfer.invite.clone();
         if transfer.stage == TransferStage::Accepted {
+            relay_tones::prepare_ringback(call);
             retire_sessions(call);
             call.state.b2bua.update_transfer(|transfer| {
                 transfer.stage = TransferStage::Offering;
@@ -741,6 +755,8 @@ fn send_to_engine(call: &mut Call<'_, Relayed>, needed: NeededOp, hold: Option<S
         is_monitored: state.b2bua.redial.is_some(),
         hold,
         is_optional: false,
+        inserts_digits: state.b2bua.converted_digits.is_some(),
+        tone: None,
     });
 
     call.run_task(ENGINE_TASK, Task::of_state(TASK).best_effort());
@@ -777,7 +793,7 @@ impl App for Relay {
 
     fn on_reconciled(&self, state: &mut Relayed) {
         // The other side of a partition may have changed the sessions, and used the next numbers.
-        state.sessions.iter_mut().for_each(RelaySession::invalidate);
+        state.invalidate_sessions();
         state.request_number = state.request_number.wrapping_add(STEPS_SKIPPED);
     }
 

@@ -2,16 +2,14 @@
 //! a forwarded one and a transfer all pass here.
 //!
 //! Applying a route fills in the targets in the order in which to try them, the header policy, the
-//! ring timeout and the failover policy. A transfer or a forwarding has no INVITE of its own to
-//! route, so [`invite_for`] builds one.
+//! ring timeout and the failover policy.
 
-use bytes::Bytes;
 use callring_app::{Message, Reply, Source, Task, TaskId};
 
 use super::state::Call;
 use super::{auto_answer, challenges, redial};
-use crate::common::{Fields, ms};
-use crate::media::sdp::SDP;
+use crate::common::ms;
+use crate::routing::dialler::internal::InternalTarget;
 use crate::routing::{Plan, Router, Transfers, balance};
 
 /// The task that queries the routing webhook.
@@ -30,6 +28,15 @@ pub(super) fn route_and_apply(
     source: Source<'_>,
     invite: &Message,
 ) -> Result<Option<Task>, Reply> {
+    if let Some(route) = router.application_route(request, source) {
+        let target = InternalTarget::application(route, request.request_uri());
+        let target = target.ok_or_else(|| Reply::new(404))?;
+        apply_plan(router, call, Plan::default(), request, source, invite);
+        call.state.current_target.clear();
+        call.state.set_internal_target(target);
+        return Ok(None);
+    }
+
     let plan = router.route(request, source)?;
     Ok(apply_plan(router, call, plan, request, source, invite))
 }
@@ -59,30 +66,11 @@ pub(super) fn apply_plan(
     call.state.ring_ms = ms(plan.ring_timeout);
     call.state.passes_transfers = plan.transfers == Transfers::Pass;
     call.state.failover = plan.failover;
+    call.state.early_media = plan.early_media;
     // An emergency call remains one if it is forwarded.
     call.state.is_emergency |= plan.is_emergency;
     call.state.rings_again = plan.rings_again || call.state.is_emergency;
     call.state.executes_transfers |= plan.transfers == Transfers::Execute;
 
     plan.webhook
-}
-
-/// Builds the INVITE that a UA with the address `from` would send to `uri`. Returns `None` if the
-/// result is not a valid message.
-pub(super) fn invite_for(uri: &str, from: &str, fields: &Fields, sdp: &[u8]) -> Option<Message> {
-    let mut text = format!(
-        "INVITE {uri} SIP/2.0\r\nVia: SIP/2.0/UDP callring.invalid;branch=z9hG4bK0\r\n\
-         Max-Forwards: 70\r\nFrom: {from};tag=0\r\nTo: <{uri}>\r\nCall-ID: 0\r\nCSeq: 1 INVITE\r\n"
-    );
-
-    let content_type = (!sdp.is_empty()).then(|| ("Content-Type".to_owned(), SDP.to_owned()));
-    for (name, value) in fields.iter().chain(&content_type) {
-        if value.contains(['\r', '\n']) {
-            return None;
-        }
-        text += &format!("{name}: {value}\r\n");
-    }
-
-    text += &format!("Content-Length: {}\r\n\r\n", sdp.len());
-    Message::parse(Bytes::from([text.as_bytes(), sdp].concat())).ok()
 }

@@ -28,6 +28,7 @@ pub(super) enum Need {
     Profile,
     AddressFamily,
     HoldPrompt,
+    Digits,
 }
 
 impl fmt::Display for Need {
@@ -38,6 +39,7 @@ impl fmt::Display for Need {
             Self::Profile => "a party requires another media profile",
             Self::AddressFamily => "the parties have different address families",
             Self::HoldPrompt => "the route has a `hold` prompt",
+            Self::Digits => "a party sends digits by INFO, which the other does not accept",
         })
     }
 }
@@ -130,8 +132,13 @@ pub(super) fn of_event(
     call: &Call<'_, Relayed>,
     event: &Event,
 ) -> Option<Need> {
-    let sdp = negotiating_sdp(event)?;
     let dialog = call.context().legs.leg(call.leg())?.dialog();
+    // An SRTP stream cannot change its path, because the engine lacks its rollover counter.
+    if super::relay_tones::undeliverable_digit(call, event).is_some() {
+        return (profile_of(dialog) == MediaProfile::Rtp).then_some(Need::Digits);
+    }
+
+    let sdp = negotiating_sdp(event)?;
     let parties = parties(call, &call.state.b2bua);
 
     if matches!(event, Event::Request { initial: true, .. }) {

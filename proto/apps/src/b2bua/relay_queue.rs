@@ -116,6 +116,11 @@ impl Relayed {
         }
     }
 
+    /// Makes the call repeat its last offer and answer with the engine.
+    pub(super) fn invalidate_sessions(&mut self) {
+        self.sessions.iter_mut().for_each(RelaySession::invalidate);
+    }
+
     /// Stops using a session, and remembers it for deletion.
     pub(super) fn retire_session(&mut self, index: usize) {
         let memo = std::mem::take(&mut self.sessions[index]).memo;

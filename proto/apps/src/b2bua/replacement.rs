@@ -27,6 +27,7 @@ use super::state::{Call, Replacement, ReplacementStage, State};
 use super::{attempt, plan, transfer};
 use crate::common::{in_dialog_request, is_among};
 use crate::media::codecs::Codecs;
+use crate::media::profile::is_encryption_incompatible;
 use crate::media::relay_session::CallSide;
 use crate::media::sdp::{SDP, discard_media, placeholder_answer};
 use crate::routing::Router;
@@ -108,6 +109,34 @@ pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) 
     Dispatch::Consumed
 }
 
+/// Rejects a pickup if only one of the two parties encrypts its media. It applies to a call with
+/// direct media, where they could agree on no session after the ringing has been cancelled.
+pub(super) fn reject_other_encryption(call: &mut Call<'_>, event: &Event) -> Dispatch {
+    let Event::Request {
+        id,
+        message,
+        initial: true,
+    } = event
+    else {
+        return Dispatch::Continue;
+    };
+    if call.state.answered || !is_internal_leg(call, call.leg()) {
+        return Dispatch::Continue;
+    }
+
+    let replaced = ReplacementRequest::of(message).and_then(|request| request.leg(call));
+    let is_pickup = replaced.is_some_and(|leg| leg != call.state.caller);
+    let offer = invite_being_dialled(call).filter(|_| is_pickup);
+    if !offer.is_some_and(|offer| is_encryption_incompatible(offer.sdp(), message.sdp())) {
+        return Dispatch::Continue;
+    }
+
+    let text = "a pickup was rejected: only one party uses SRTP, and no media engine converts it";
+    transfer::warn(call, text);
+    call.respond(*id, Reply::new(488));
+    Dispatch::Consumed
+}
+
 /// Returns the leg that the request replaces, or the status of its rejection.
 fn replaced_leg(call: &mut Call<'_>, request: &ReplacementRequest) -> Result<LegId, u16> {
     let leg = request.leg(call).ok_or(NOT_REPLACEABLE)?;
@@ -146,7 +175,8 @@ fn replaced_leg(call: &mut Call<'_>, request: &ReplacementRequest) -> Result<Leg
 /// Puts the current leg, which is internal, in the place of the leg that its INVITE names.
 /// The error is the status with which to reject that INVITE.
 fn accept(call: &mut Call<'_>, id: RequestId, invite: &Message) -> Result<(), u16> {
-    let request = ReplacementRequest::of(invite).ok_or(400_u16)?;
+    // Any other internal INVITE is meant for an application, and its number has no route to one.
+    let request = ReplacementRequest::of(invite).ok_or(404_u16)?;
     let old = replaced_leg(call, &request)?;
     let new = call.leg();
     let side = call.state.side_of(old);
@@ -208,7 +238,7 @@ fn pick_up(call: &mut Call<'_>, ringing: LegId, id: RequestId, invite: &Message)
     // The caller's offer must reach the other call in a re-INVITE, which requires a confirmed
     // dialog. The internal INVITE is therefore answered now, with placeholder SDP.
     let reply = match has_sdp(invite) {
-        true => Reply::new(200).body(SDP, placeholder_answer(invite.sdp())),
+        true => Reply::new(200).body(SDP, placeholder_answer(call, invite.sdp())),
         false => Reply::accept(invite, &discard_media()),
     };
     call.respond(id, reply);

@@ -1,6 +1,7 @@
 //! The replicated state of a B2BUA call. `stored::b2bua` defines its encoding, in which the order
 //! of the fields and variants of the other types here is fixed.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use callring_app::inactivity::MediaEndpoint;
@@ -19,7 +20,7 @@ use crate::routing::dialler::is_better;
 use crate::routing::dialler::rights::Priority;
 use crate::routing::dialog_id::{DialogLocation, DialogRef};
 use crate::routing::identity::{Parties, Party};
-use crate::routing::{FailoverPolicy, HeaderPolicy, Redirects};
+use crate::routing::{EarlyMedia, FailoverPolicy, HeaderPolicy, Redirects};
 
 /// The handle on a B2BUA call.
 pub(super) type Call<'a> = callring_app::Call<'a, State>;
@@ -120,7 +121,25 @@ pub struct State {
     pub(crate) replacement: Option<Replacement>,
     /// The codecs of the parties, if callring executes the transfers of one of them.
     pub(crate) codecs: Vec<(LegId, Codecs)>,
+    /// Whether the caller gets early media, until the call is answered.
+    pub(crate) early_media: EarlyMedia,
+    /// Where the transferee of a relayed call is played a ringback tone once the target rings.
+    pub(crate) ringback: Option<RingbackSession>,
+    /// Set once the media engine has had to send a digit that has arrived in an INFO.
+    pub(crate) converted_digits: Option<ConvertedDigits>,
 }
+
+/// The engine's session from which a transferee receives audio until the transfer has ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RingbackSession {
+    pub(super) memo: Vec<u8>,
+    /// The transferee's side in that session.
+    pub(super) side: CallSide,
+}
+
+/// The digits that the media engine has yet to send, oldest first, each with its recipient.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ConvertedDigits(pub(super) VecDeque<(CallSide, char)>);
 
 /// What a call needs to replace its callee.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -172,6 +191,7 @@ impl State {
     pub(super) fn replace_dialog(&mut self, dialog: DialogLocation) {
         self.targets = vec![dialog.target.clone()];
         self.replaces = Some(dialog);
+        self.internal_target = None;
         self.redial = None; // No other server has the dialog that is replaced.
         self.redirect_history.redirects = Redirects::Pass; // The route trusts only its own targets.
     }

@@ -40,6 +40,7 @@ use crate::routing::dialler::internal::is_internal_leg;
 use crate::routing::dialog_id::{DialogRef, USER_TO_USER, refer_to_fields};
 use crate::routing::dialog_lookup::FoundDialog;
 use crate::routing::identity::Parties;
+use crate::routing::synthetic_invite::invite_for;
 use crate::routing::{Router, dialog_lookup};
 
 /// The maximum number of REFERs of one call that are executed or rejected by the dial plan.
@@ -306,7 +307,7 @@ fn route(
     let mut fields = vec![("Referred-By".to_owned(), by.to_owned())];
     fields.extend(replaces.map(|name| ("Replaces".to_owned(), name.text())));
     fields.extend(refer_to_fields(refer, USER_TO_USER));
-    let request = plan::invite_for(to, by, &fields, &[]);
+    let request = invite_for(to, by, &fields, &[]);
 
     if call.state.parties.caller.hides_name() {
         fields.push(("Privacy".to_owned(), "id".to_owned()));
@@ -315,7 +316,7 @@ fn route(
     let codecs = codecs.map(|(_, codecs)| codecs.clone()).unwrap_or_default();
     let dialog = call.at(call.state.caller).dialog();
     let offer = codecs.transfer_offer(&dialog.session.remote);
-    let invite = plan::invite_for(to, &dialog.remote_uri, &fields, &offer);
+    let invite = invite_for(to, &dialog.remote_uri, &fields, &offer);
     let (request, invite) = request.zip(invite).ok_or_else(|| Reply::new(400))?;
 
     let source = Source {
@@ -340,7 +341,8 @@ fn route(
 
     let Some(found) = found.filter(|found| found.is_callable(call, router)) else {
         let webhook = routed?;
-        if webhook.is_none() && call.state.targets.is_empty() {
+        let has_target = !call.state.targets.is_empty() || call.state.internal_target.is_some();
+        if webhook.is_none() && !has_target {
             return Err(Reply::new(480));
         }
         return Ok(RoutedTransfer { invite, webhook });

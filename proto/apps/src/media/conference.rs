@@ -226,6 +226,10 @@ pub struct Participant {
     /// has ended.
     #[serde(skip_serializing_if = "is_default")]
     pub ringing_id: u64,
+    /// Whether its leg leads to another call of the cluster, which may have no endpoint that could
+    /// hang up. The room ends when only such participants are left.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_link: bool,
 }
 
 /// What a host reports to a participant's call.

@@ -259,6 +259,16 @@ pub(crate) fn requires_srtp(sdp: &Description) -> bool {
     streams.peek().is_some() && streams.all(|stream| stream.protocol.contains("SAVP"))
 }
 
+/// Returns whether one of two offers requires SRTP, and the other has no keys.
+pub(crate) fn is_encryption_incompatible(one: &[u8], other: &[u8]) -> bool {
+    let excludes = |strict: &[u8], plain: &[u8]| {
+        let text = String::from_utf8_lossy(plain);
+        let has_keys = text.contains("\na=crypto:") || text.contains("\na=fingerprint:");
+        requires_srtp(&Description::parse(strict)) && permits_plain_rtp(plain) && !has_keys
+    };
+    excludes(one, other) || excludes(other, one)
+}
+
 /// Returns whether the SDP has a stream that permits plain RTP.
 pub(crate) fn permits_plain_rtp(sdp: &[u8]) -> bool {
     Description::parse(sdp)

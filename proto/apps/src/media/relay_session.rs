@@ -25,7 +25,9 @@ pub enum CallSide {
 }
 
 impl CallSide {
-    pub(crate) const fn opposite(self) -> Self {
+    /// Returns the other side.
+    #[must_use]
+    pub const fn opposite(self) -> Self {
         match self {
             Self::Caller => Self::Callee,
             Self::Callee => Self::Caller,
@@ -61,6 +63,21 @@ pub struct RelayContext {
     /// engine fails.
     #[serde(skip)]
     pub is_optional: bool,
+    /// With [`RelayOp::Offer`], whether the session must be able to send [`RelayTone::Digit`].
+    #[serde(skip)]
+    pub inserts_digits: bool,
+    /// With [`RelayOp::Attend`], what to play.
+    #[serde(skip)]
+    pub tone: Option<RelayTone>,
+}
+
+/// Audio that the engine sends to one side of a relayed call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RelayTone {
+    /// A ringback tone in place of the other side's audio, until the session is deleted.
+    Ringback(CallSide),
+    /// A DTMF digit, as RFC 4733 events if that side has negotiated them.
+    Digit(CallSide, char),
 }
 
 /// SDP for the engine, and the profile that its recipient must keep.
@@ -189,6 +206,11 @@ impl RelaySession {
     /// Returns whether the engine has rewritten an offer in this session.
     pub(crate) const fn has_offer(&self) -> bool {
         self.offer.is_some()
+    }
+
+    /// Returns whether the engine has rewritten the answer to its latest offer.
+    pub(crate) const fn has_answer(&self) -> bool {
+        self.answer.is_some()
     }
 
     /// Records the result of a completed operation.

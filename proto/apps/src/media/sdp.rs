@@ -6,6 +6,7 @@
 
 use std::net::Ipv4Addr;
 
+use callring_app::Call;
 use callring_sip::sdp::Media;
 use callring_sip::sdp::description::{DIRECTIONS, Description, Stream, direction};
 
@@ -126,7 +127,10 @@ pub(crate) fn discard_media() -> Media {
 }
 
 /// Answers `offer` with its own formats and the discard port, until a re-INVITE follows.
-pub(crate) fn placeholder_answer(offer: &[u8]) -> String {
+pub(crate) fn placeholder_answer<S>(call: &Call<'_, S>, offer: &[u8]) -> String {
+    let mut salts = 0..;
+    let mut random_byte = || call.random(salts.next().unwrap_or_default()).to_le_bytes()[0];
+
     let mut answer = Description::parse(without_hold(offer));
     for line in answer
         .session
@@ -144,7 +148,7 @@ pub(crate) fn placeholder_answer(offer: &[u8]) -> String {
         // An answer has one SDES key and a definite DTLS role. The offerer's addresses are removed.
         let key = stream
             .value("a=crypto:")
-            .map(|key| format!("a=crypto:{key}"));
+            .and_then(|offered| with_new_key(offered, &mut random_byte));
         let role = stream
             .value("a=setup:")
             .map(|_| "a=setup:passive".to_owned());
@@ -157,6 +161,24 @@ pub(crate) fn placeholder_answer(offer: &[u8]) -> String {
     }
 
     answer.to_string()
+}
+
+/// Returns the `a=crypto` line that answers the `offered` value. It must not repeat the offerer's
+/// key (RFC 4568 7.1.2).
+fn with_new_key(offered: &str, random_byte: impl FnMut() -> u8) -> Option<String> {
+    let (tag_and_suite, parameters) = offered.split_once("inline:")?;
+    let old = parameters.split(['|', ';', ' ']).next()?;
+    let length = old.trim_end_matches('=').len() * 3 / 4;
+
+    let key = Vec::from_iter(std::iter::repeat_with(random_byte).take(length));
+    let key = data_encoding::BASE64.encode(&key);
+    Some(format!("a=crypto:{tag_and_suite}inline:{key}"))
+}
+
+/// Returns whether the SDP has RFC 4733 events among its formats.
+pub(crate) fn has_telephone_events(sdp: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(sdp).to_ascii_lowercase();
+    text.contains("telephone-event/")
 }
 
 /// Returns whether the SDP's first media address is IPv6, or `None` if it has none.

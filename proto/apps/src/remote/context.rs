@@ -13,6 +13,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use callring_app::internal_dialog::joins_call;
 use callring_app::{
     Call, Command as CoreCommand, EndCause, EndedBy, Event, Message, Method, Outcome, Reason,
     Reply, RequestId, Signal, SignalRejection, Task, TaskId, TaskOutcome, TimerId,
@@ -49,7 +50,6 @@ use crate::media::conference::{LEAVE_ROOM, ParticipantSignal};
 use crate::media::profile::drops_encryption;
 use crate::routing::Router;
 use crate::routing::dialler::forking::{UserBindings, log_push_failure};
-use crate::routing::dialler::internal::is_internal_leg;
 use crate::routing::dialog_lookup::LookupSignal;
 
 /// Fires at the earliest deadline in the state.
@@ -91,7 +91,7 @@ pub(super) struct EventContext<'a> {
     pub(super) has_recogniser: bool,
     /// Whether an event is sent again after an invalid response.
     pub(super) retries_errors: bool,
-    /// The peers whose parties may transfer a TwiML call. `*` stands for every party.
+    /// The peers whose parties may transfer a call like users. `*` stands for every party.
     pub(super) refer_from: &'a [String],
     pub(super) router: &'a dyn Router,
     /// The age of the call.
@@ -206,7 +206,7 @@ impl EventContext<'_> {
                 message,
                 initial,
             } => match party {
-                _ if initial && is_internal_leg(&self.call, self.call.leg()) => {
+                _ if initial && joins_call(&message, &self.call.dialog().flow) => {
                     replacement::on_invite(&mut self.setup(), id, &message);
                 }
                 _ if initial => self.setup().on_incoming(id, &message),
@@ -480,6 +480,7 @@ impl EventContext<'_> {
             room_stream.push_digit(digit);
         }
 
+        self.legs().on_rtp_digit(party_id, digit);
         if !self.legs().ivr().on_digit(party_id, digit, None) {
             self.state.cdr.digits_dropped += 1;
         }

@@ -367,6 +367,7 @@ impl Ivr<'_> {
         let party = &mut self.parties[party_id];
         let now = self.now;
         clear_if_due(&mut party.digits_hidden_until, now);
+        clear_if_due(&mut party.digit_repeats_until, now);
 
         party
             .speech_listener

@@ -11,7 +11,6 @@ use bytes::Bytes;
 use callring_app::{
     Call, Command, EndCause, HangupOptions, Leg, Message, Method, RedialStage, Reply, RequestId,
 };
-use callring_base::cdr::{CdrTransfer, TransferKind};
 use callring_sip::dialog::Session;
 use callring_sip::dialog::origin::same_except_origin;
 use serde_json::Value;
@@ -27,7 +26,7 @@ use super::ivr::Ivr;
 use super::negotiation::Negotiation;
 use super::outbox::Outbox;
 use super::party::{
-    Counter, LOST, Parties, Party, PartyId, PartyStage, PendingRequest, Referrer, UnsentRequest,
+    Counter, LOST, Parties, Party, PartyId, PartyStage, PendingRequest, UnsentRequest,
 };
 use super::settings::Settings;
 use super::stream_end_cause::StreamEnd;
@@ -172,25 +171,10 @@ impl<'a> Legs<'a> {
         }
 
         if forwards && let Some(digit) = request.digit() {
-            self.forward_digit(party_id, digit, request);
+            self.forward_info_digit(party_id, digit, request);
         }
 
         Reply::new(200)
-    }
-
-    /// Passes the digit of an INFO on to the party's stream and to its partner.
-    fn forward_digit(&mut self, party_id: PartyId, digit: char, request: &Message) {
-        if let Some(stream) = &mut self.parties[party_id].main_stream {
-            stream.push_digit(digit);
-        }
-
-        if let Some(partner) = self.parties.partner_of(party_id)
-            && let Some(leg) = self.parties[partner].leg
-        {
-            let content_type = request.content_type().unwrap_or_default();
-            let body = Some((content_type.to_owned(), request.body_bytes()));
-            self.call.at(leg).request(Method::Info, Vec::new(), body);
-        }
     }
 
     /// Handles a NOTIFY, whose body is the status line that resulted from a transfer (RFC 3515
@@ -284,6 +268,7 @@ impl<'a> Legs<'a> {
     /// Handles the final response to an in-dialog request. `None` means a timeout.
     pub(super) fn on_response(&mut self, party_id: PartyId, mark: u32, response: Option<&Message>) {
         self.on_reinvite_response(party_id, mark, response);
+        self.on_digit_response(party_id, mark, response);
         for request in &mut self.parties[party_id].requests {
             if request.mark == mark {
                 request.unconfirmed_copy = None;
@@ -406,7 +391,7 @@ impl<'a> Legs<'a> {
         }
 
         self.cancel_forks(party_id, &HangupOptions::default());
-        self.end_referral(party_id);
+        self.on_referral_failed(party_id, cause);
         self.ivr().end_recordings(party_id, "left", |_| true);
         self.end_listeners(party_id, None, StreamEnd::Left);
         self.end_main_stream(party_id, StreamEnd::Left);
@@ -457,53 +442,6 @@ impl<'a> Legs<'a> {
         }
     }
 
-    /// Notifies the sender of a REFER that its target has answered or failed, and adds that to the
-    /// CDR. Does nothing for a party that was not dialled for a REFER.
-    pub(super) fn end_referral(&mut self, party_id: PartyId) {
-        let party = &mut self.parties[party_id];
-        let status = match party.cdr.status {
-            _ if party.is_up() => 200,
-            // The attempt has ended without a failure response.
-            ..300 => 487,
-            status => status,
-        };
-
-        let replaced_dialog = party.replaces.take();
-        let other_call = party.internal_target.take();
-        let kind = if replaced_dialog.is_some() || other_call.is_some() {
-            TransferKind::Attended
-        } else {
-            TransferKind::Blind
-        };
-
-        let Some(Referrer {
-            party: number,
-            cseq,
-        }) = party.referrer.take()
-        else {
-            return;
-        };
-
-        let uris = party.referral_uris.take().unwrap_or_default();
-        let record = CdrTransfer::new(kind, &uris.by, &uris.to, status);
-        self.call.push_command(Command::Transfer(Box::new(record)));
-
-        if let Some(referrer) = self.parties.by_number(number)
-            && let Some(leg) = self.parties[referrer].leg
-        {
-            let line = format!("SIP/2.0 {status} {}", callring_sip::status::reason(status));
-            let is_final = true;
-            self.call.at(leg).notify(cseq, &line, is_final);
-
-            // If the transfer has failed, the referrer gets its former partner back.
-            if let Some(waiting) = self.parties.partner_of(party_id)
-                && self.parties[waiting].partner.is_none()
-            {
-                self.join(referrer, waiting);
-            }
-        }
-    }
-
     /// Bridges two parties exclusively, as soon as both have answered.
     pub(super) fn join(&mut self, first: PartyId, second: PartyId) {
         let parties = &mut *self.parties;
@@ -541,10 +479,11 @@ impl<'a> Legs<'a> {
     }
 
     /// Remembers the party's codecs for the offer of a later transfer. That is not needed with a
-    /// media engine, which offers its own codecs, or without `dial_to`, which a transfer requires.
+    /// media engine, which offers its own codecs.
     pub(super) fn remember_codecs(&mut self, party_id: PartyId) {
-        let is_needed = !self.settings.media && !self.settings.dial_to.is_empty();
-        if is_needed && let Some(leg) = self.leg(party_id) {
+        if !self.settings.media
+            && let Some(leg) = self.leg(party_id)
+        {
             let codecs = &mut self.parties[party_id].codecs;
             codecs.get_or_insert_with(|| Codecs::of_dialog(leg.dialog()));
         }
@@ -592,7 +531,7 @@ impl<'a> Legs<'a> {
 
         let is_first = party.is_unanswered_caller();
         if reply.status == 200 {
-            party.sdp = Negotiation::accepted(&request, is_first);
+            party.sdp = Negotiation::accepted(&request, is_first || request.to_tag().is_none());
             party.stage = PartyStage::Up;
             party.cdr.status = 200;
             party.cdr.answered_ms.get_or_insert(self.now);
@@ -750,7 +689,7 @@ impl<'a> Legs<'a> {
 
         // After a replacement, the partner's SDP is still the one for the replaced endpoint.
         let party = &self.parties[party_id];
-        let is_replacement = party.is_unanswered_caller()
+        let is_replacement = request.to_tag().is_none()
             && party
                 .leg
                 .is_some_and(|leg| is_internal_leg(&self.call, leg));
@@ -767,7 +706,7 @@ impl<'a> Legs<'a> {
                 return self.respond_with_sdp(party_id, partner_sdp);
             }
             None if is_replacement => {
-                self.respond_with_sdp(party_id, placeholder_answer(request.sdp()));
+                self.respond_with_sdp(party_id, placeholder_answer(&self.call, request.sdp()));
             }
             None => return self.reply_to_offer(party_id, Reply::new(488)),
         }

@@ -54,15 +54,22 @@ fn digit_step(line: LineId, digit: char, playback: &Playback) -> NextStep {
     Some((step, StepPurpose::Play(line, number)))
 }
 
+/// Returns whether a digit from the party's partner is due, for which their bridge is interrupted.
+fn sends_converted_digit(party: &Party) -> bool {
+    let can_receive = party.is_media_ready() && !party.sdp.has_put_on_hold;
+    let is_idle = party.playing.is_none() && party.two_way_stream().is_none();
+    !party.converted_digits.is_empty() && can_receive && is_idle
+}
+
 /// Returns the step that hides or reveals the party's digits, or starts its next prompt or digit.
-fn next_line_step(actual: &mut EngineState, party: &Party) -> NextStep {
+fn next_line_step(actual: &mut EngineState, party: &mut Party) -> NextStep {
     let line = party.line;
     let has_early_answer = party.early_answer.is_some() && actual.lines.contains(&line);
     if !party.is_up() && !has_early_answer {
         return None;
     }
 
-    if let Some(step) = actual.hide_digits(line, party.hides_digits()) {
+    if let Some(step) = actual.hide_digits(line, party.blocks_digits()) {
         return Some(step);
     }
 
@@ -70,6 +77,12 @@ fn next_line_step(actual: &mut EngineState, party: &Party) -> NextStep {
     if !is_audible {
         return None;
     }
+    if sends_converted_digit(party) {
+        // No playback has the number 0, so the result of the step is ignored.
+        let step = MediaStep::SendDigit(line, party.converted_digits.remove(0), DIGIT_TONE_MS);
+        return Some((step, StepPurpose::Play(line, 0)));
+    }
+
     let playback = party.audible_playback()?;
     match playback.digit() {
         Some(digit) => digit_step(line, digit, playback),
@@ -290,7 +303,9 @@ impl MediaControl<'_> {
         let can_be_bridged = |party: &Party| {
             let has_audio =
                 party.is_up() || party.has_early_media() || party.early_answer.is_some();
-            let is_busy = party.is_line_occupied() || party.two_way_stream().is_some();
+            let is_busy = party.is_line_occupied()
+                || party.two_way_stream().is_some()
+                || sends_converted_digit(party);
             has_audio && !is_busy && lines.contains(&party.line)
         };
 
@@ -447,7 +462,7 @@ impl MediaControl<'_> {
             return Some(step);
         }
 
-        for party in self.legs.parties.iter() {
+        for party in self.legs.parties.iter_mut() {
             if let Some(step) = next_line_step(actual, party) {
                 return Some(step);
             }

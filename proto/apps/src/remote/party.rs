@@ -194,6 +194,11 @@ pub(crate) struct Party {
     /// Its latest prompts, if the application has a recogniser.
     pub(crate) last_prompts: Option<RepeatablePrompts>,
 
+    /// The digits of its partner's INFO requests that the engine has yet to send to it.
+    pub(crate) converted_digits: String,
+    /// Until when its endpoint may repeat the end of a digit that it has sent without a bridge.
+    pub(crate) digit_repeats_until: Option<Ms>,
+
     // Streams
     /// The stream to its bot or its room, or a listen-only stream without a name.
     pub(crate) main_stream: Option<Stream>,
@@ -213,8 +218,14 @@ pub(crate) struct Party {
     pub(crate) referral_uris: Option<ReferralUris>,
     /// The dialog that it is dialled to replace, in an attended transfer.
     pub(crate) replaces: Option<DialogLocation>,
-    /// The call that is dialled as its first target, in an attended transfer.
+    /// The target that is another call: the consultation of an attended transfer, or an
+    /// application.
     pub(crate) internal_target: Option<InternalTarget>,
+    /// Whether another party has its name and its place, because of a transfer. The application
+    /// then gets no events for it, and cannot address it.
+    pub(crate) is_superseded: bool,
+    /// Whether it is being dialled to take the name and the place of its referrer.
+    pub(crate) is_successor: bool,
 }
 
 impl Party {
@@ -301,6 +312,19 @@ impl Party {
     /// Returns whether its digits are kept from all but the application.
     pub(super) fn hides_digits(&self) -> bool {
         self.collects_secret() || self.digits_hidden_until.is_some()
+    }
+
+    /// Returns whether the engine must keep its digits from a line that it is bridged to.
+    pub(super) fn blocks_digits(&self) -> bool {
+        self.hides_digits() || (self.digit_repeats_until.is_some() && self.partner.is_some())
+    }
+
+    /// Returns the other call, if that is the target which is being dialled.
+    pub(super) fn current_internal_target(&self) -> Option<&InternalTarget> {
+        let current = &self.dialing.as_ref()?.target;
+        self.internal_target
+            .as_ref()
+            .filter(|internal| internal.uri == *current)
     }
 
     /// Returns the speech input of its `collect`, unless a digit has come first.
@@ -479,10 +503,12 @@ impl Party {
     pub(super) fn target<'a>(&'a self, uri: &'a str, settings: &'a Settings) -> Target<'a> {
         let dial_to = &settings.dial_to;
         let chosen_by = match (&self.internal_target, &self.replaces) {
-            (Some(_), _) => ChosenBy::OtherCall,
-            (None, Some(DialogLocation { routes, .. })) => ChosenBy::Dialog { routes },
-            (None, None) if self.referrer.is_some() => ChosenBy::Transferor { dial_to },
-            (None, None) => return settings.target(uri, self.target_author),
+            (Some(internal), _) if internal.uri == uri => ChosenBy::OtherCall,
+            (_, Some(DialogLocation { routes, .. })) => ChosenBy::Dialog { routes },
+            _ if self.referrer.is_none() => return settings.target(uri, self.target_author),
+            // Without `dial_to`, only the transferor's own route can have supplied the target.
+            _ if dial_to.is_empty() => ChosenBy::Route,
+            _ => ChosenBy::Transferor { dial_to },
         };
         Target::new(uri, chosen_by)
     }
@@ -511,7 +537,9 @@ impl Party {
 
     /// Queues an event about this party for the application.
     pub(super) fn queue_event(&self, inbox: &mut Inbox, event: &AppEvent<'_>) {
-        inbox.push(InboxEntry::Event(self.event(event)));
+        if !self.is_superseded {
+            inbox.push(InboxEntry::Event(self.event(event)));
+        }
     }
 
     pub(super) fn deadlines(&self) -> impl Iterator<Item = Ms> {
@@ -520,6 +548,7 @@ impl Party {
             self.redial.as_ref().and_then(|redial| redial.wait),
             self.sdp.not_before,
             self.digits_hidden_until,
+            self.digit_repeats_until,
             self.wait_warning_at,
             self.silence_at,
             self.speech_listener
@@ -648,13 +677,13 @@ impl Parties {
             other.outlived_partners.remove(&number);
         }
 
-        Some(event.with_prompt_failure(party.prompt_failure))
+        (!party.is_superseded).then(|| event.with_prompt_failure(party.prompt_failure))
     }
 
     /// Returns the stage of each party that has not ended, by name.
     pub(super) fn stages(&self) -> BTreeMap<&str, PartyStage> {
         self.iter()
-            .filter(|party| party.is_live())
+            .filter(|party| party.is_live() && !party.is_superseded)
             .map(|party| (party.name(), party.stage))
             .collect()
     }
@@ -708,7 +737,7 @@ impl Parties {
     /// Returns the latest party with this name.
     pub(super) fn by_name(&self, name: &str) -> Option<PartyId> {
         self.iter()
-            .rposition(|party| party.name() == name)
+            .rposition(|party| party.name() == name && !party.is_superseded)
             .map(PartyId)
     }
 

@@ -33,7 +33,7 @@ pub(super) fn fork_requires_srtp(legs: &Legs<'_>, party_id: PartyId, fork: &Fork
             leg.map(|leg| &leg.dialog().flow)
         }
     };
-    party.internal_target.is_none()
+    party.current_internal_target().is_none()
         && of_callee(legs.router, &legs.call, &dialing.target, flow) == Requirement::Srtp
 }
 

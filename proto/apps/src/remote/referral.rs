@@ -2,8 +2,9 @@
 //!
 //! The sender of the REFER is the *transferor*, and the party that it is bridged to is the
 //! *transferee*. callring does not forward the REFER. It ends the bridge, and dials the target for
-//! the transferee with an ordinary `dial` command. `Legs::end_referral` later sends the NOTIFY with
-//! the outcome, and restores the bridge if the target has not answered.
+//! the transferee with an ordinary `dial` command. `referral_outcome` later sends the NOTIFY with
+//! the outcome, and restores the bridge if the target has not answered. If the transferor is in a
+//! room, the target takes its seat there.
 //!
 //! In an attended transfer, the transferor has a second call, with the *consulted party*, and names
 //! that call's dialog in Replaces. If the dialog is one of this cluster's, there are three steps
@@ -18,18 +19,18 @@
 //!    transferor's place. Otherwise it goes to the party's UA with Replaces, or to the party's URI.
 
 use callring_app::{Message, Reply, RequestId};
+use callring_sip::Uri;
 
-use super::arguments::{Name, StringList, is_uri};
+use super::arguments::{Name, is_uri};
 use super::commands::{Command, Dial, Verb};
 use super::context::EventContext;
 use super::events::{AppEvent, truncate};
 use super::inbox::InboxEntry;
 use super::party::{Party, PartyId, PendingReferral, ReferralUris, Referrer};
+use super::referral_target::{Reach, Resolved};
 use super::replacement;
-use crate::common::{Fields, Headers, header_uri, ms, retry_later};
+use crate::common::{header_uri, ms, retry_later};
 use crate::routing::dialler::internal::InternalTarget;
-use crate::routing::dialler::rights::{ChosenBy, Target};
-use crate::routing::dialler::ringing::is_public_number;
 use crate::routing::dialog_id::{DialogLocation, DialogRef, USER_TO_USER, refer_to_fields};
 use crate::routing::dialog_lookup;
 use crate::routing::dialog_lookup::{
@@ -40,12 +41,9 @@ use crate::routing::dialog_lookup::{
 struct Destination {
     /// The URI that the application and the CDR show.
     to: String,
-    /// The URIs to dial, in order.
-    targets: Vec<String>,
-    /// The header fields to add to the INVITE: Replaces and User-to-User.
-    headers: Fields,
-    /// The other call, which has the consulted party. If this is set, that call is the first
-    /// target.
+    /// The targets, and the header fields of their route and of the REFER.
+    dial: Dial,
+    /// The call that has the consulted party, or the application that is among the targets.
     internal: Option<InternalTarget>,
     /// The consulted party's dialog, if its UA is dialled directly.
     dialog: Option<DialogLocation>,
@@ -58,11 +56,13 @@ impl Destination {
         let is_plain_uri = is_uri(to) && !to.contains('?');
         let is_too_long = truncate(to) != to;
         let has_control_character = self
+            .dial
             .headers
+            .0
             .iter()
             .any(|(_, value)| value.contains(char::is_control));
 
-        !self.targets.is_empty() && is_plain_uri && !is_too_long && !has_control_character
+        !self.dial.to.0.is_empty() && is_plain_uri && !is_too_long && !has_control_character
     }
 }
 
@@ -74,35 +74,29 @@ enum Lookup {
     NotNeeded,
 }
 
-/// Returns the `dial` command that calls `targets` and joins the first to answer to `transferee`.
-fn dial_command(
-    transferor: &Party,
-    transferee: &Party,
-    targets: Vec<String>,
-    headers: Fields,
-) -> Command {
-    // A transferee that would stay after the transferor's hang-up also stays after the target's.
-    let mut keep = StringList::default();
-    if transferee.outlived_partners.contains(&transferor.number) {
-        keep.0.push(transferee.name().to_owned());
+/// Returns the command that dials the target, and joins it to `transferee`. A transferor in a room
+/// has no transferee.
+fn dial_command(transferor: &Party, transferee: Option<&Party>, mut dial: Dial) -> Command {
+    if let Some(transferee) = transferee {
+        dial.join = Some(Name(transferee.name().to_owned()));
+        // A transferee that would stay after the transferor's hang-up also stays after the
+        // target's.
+        if transferee.outlived_partners.contains(&transferor.number) {
+            dial.keep.0.push(transferee.name().to_owned());
+        }
     }
 
-    let verb = Verb::Dial(Dial {
-        to: StringList(targets),
-        join: Some(Name(transferee.name().to_owned())),
-        keep,
-        headers: Headers(headers),
-        ..Dial::default()
-    });
-    Command { verb, leg: None }
+    Command {
+        verb: Verb::Dial(dial),
+        leg: None,
+    }
 }
 
-/// The targets within `dial_to` to which a party may transfer a call.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Reach {
-    Any,
-    /// All but public telephone numbers.
-    Internal,
+/// Returns whether a participant transfers its room to the number by which it has entered that
+/// room, which would feed the room's audio back into it.
+fn leads_to_own_room(transferor: &Party, to: &str) -> bool {
+    let user = |uri| Uri::parse(uri).ok().and_then(|uri| uri.user_text());
+    transferor.room().is_some() && transferor.cdr.incoming && user(&transferor.cdr.to) == user(to)
 }
 
 impl EventContext<'_> {
@@ -118,8 +112,8 @@ impl EventContext<'_> {
             return self.call.respond(id, retry_later());
         }
 
-        // Without `dial_to`, no target is allowed, so the REFER is declined without a lookup.
-        let lookup = if self.settings.dial_to.is_empty() {
+        // If no target is allowed, the REFER is declined without a lookup.
+        let lookup = if self.reach_of(party_id) == Reach::Nothing {
             Lookup::NotNeeded
         } else {
             self.start_lookup(party_id, id, refer)
@@ -189,17 +183,24 @@ impl EventContext<'_> {
 
     /// Returns the result of another call's lookup in this call.
     fn find_dialog(&self, query: DialogQuery) -> Option<FoundDialog> {
-        // Only a UA of this call may take a party out of the application's control.
-        let Some(Requester::Restricted(address)) = query.by else {
-            return None;
+        let parties = &self.state.parties;
+        let mut is_ringing = false;
+        let other_leg = |leg| {
+            is_ringing = replacement::ringing_party(&self.call, parties, leg).is_some();
+            let other = replacement::other_leg(parties, leg);
+            other.or((is_ringing || parties.by_leg(leg).is_some()).then_some(leg))
         };
-        if !is_participant(&self.call, address) {
-            return None;
-        }
+        let (_, mut found) = dialog_lookup::locate(&self.call, query.name, other_leg)?;
 
-        let other_leg = |leg| replacement::other_leg(&self.state.parties, leg);
-        let (_, found) = dialog_lookup::locate(&self.call, query.name, other_leg)?;
-        Some(found)
+        // A user or a peer may pick up a phone that rings. Otherwise only a UA of this call may
+        // take a party out of the application's control.
+        let is_allowed = match query.by {
+            None => is_ringing,
+            Some(Requester::Restricted(address)) => is_participant(&self.call, address),
+            Some(Requester::Referrer(_)) => false,
+        };
+        found.executes_transfers = is_ringing;
+        is_allowed.then_some(found)
     }
 
     /// Returns the first party whose pending REFER matches.
@@ -234,28 +235,35 @@ impl EventContext<'_> {
         refer: &Message,
         found: Option<FoundDialog>,
     ) -> Reply {
-        let reach = self.reach_of(party_id);
+        let destination = self.destination(party_id, refer, found);
         let parties = &self.state.parties;
-        let destination = self.destination(refer, found, reach);
-        let (Some(transferee), Some(destination)) = (parties.partner_of(party_id), destination)
-        else {
-            let reason = "a transfer requires a bridged leg and a target that matches dial_to, \
-                          and that of an outside party to a public number requires refer_from";
+        let transferor = &parties[party_id];
+        let transferee = parties.partner_of(party_id).map(|other| &parties[other]);
+        let is_in_room = transferor.has_entered_room() && !transferor.is_superseded;
+        if transferee.is_none() && !is_in_room {
+            let reason = "the leg is neither bridged nor in a room";
+            self.legs().warn(reason, "REFER declined");
+            return Reply::new(603);
+        }
+
+        let Some(destination) = destination else {
+            let reason = "the target must match dial_to, or without dial_to have a route of the \
+                          user; an outside party needs refer_from for a public number";
             self.legs().warn(reason, "REFER declined");
             return Reply::new(603);
         };
+        if leads_to_own_room(transferor, &destination.to) {
+            let reason = "the target is the room in which the leg is";
+            self.legs().warn(reason, "REFER declined");
+            return Reply::new(482);
+        }
 
-        let transferor = &parties[party_id];
         let referrer = Referrer {
             party: transferor.number,
             cseq: refer.cseq_number(),
         };
-        let mut commands = vec![dial_command(
-            transferor,
-            &parties[transferee],
-            destination.targets,
-            destination.headers,
-        )];
+        let outlived_partners = transferor.outlived_partners.clone();
+        let mut commands = vec![dial_command(transferor, transferee, destination.dial)];
         let event = transferor.event(&AppEvent::Request {
             method: "REFER",
             kind: None,
@@ -274,42 +282,30 @@ impl EventContext<'_> {
         self.execute(commands, None);
 
         // The command has added the target as the last party.
-        if let Some(target) = self.state.parties.iter_mut().next_back() {
-            target.referrer = Some(referrer);
-            target.referral_uris = Some(ReferralUris {
-                by: truncate(header_uri(refer, "From")).to_owned(),
-                to: destination.to,
-            });
-            target.replaces = destination.dialog;
-            target.internal_target = destination.internal;
+        let target_id = self.state.parties.ids().next_back().unwrap_or(party_id);
+        let target = &mut self.state.parties[target_id];
+        target.referrer = Some(referrer);
+        target.referral_uris = Some(ReferralUris {
+            by: truncate(header_uri(refer, "From")).to_owned(),
+            to: destination.to,
+        });
+        target.replaces = destination.dialog;
+        target.internal_target = destination.internal;
+
+        if is_in_room || self.is_twiml {
+            target.outlived_partners = outlived_partners;
+            let seat_id = self.state.engine.new_line();
+            self.legs().supersede(party_id, target_id, seat_id);
         }
         Reply::new(202)
     }
 
-    /// Returns which targets the party may transfer a call to. Anybody can be a caller,
-    /// or answer a public number, so such a party must not place a call that the operator pays for.
-    fn reach_of(&mut self, party_id: PartyId) -> Reach {
-        let party = &self.state.parties[party_id];
-        let is_outside = match party.leg {
-            Some(leg) if party.cdr.incoming => self.call.at(leg).source().user.is_none(),
-            _ => is_public_number(&party.cdr.to),
-        };
-
-        let peer = party.cdr.peer.as_deref();
-        let mut listed = self.refer_from.iter();
-        if is_outside && !listed.any(|name| name == "*" || Some(name.as_str()) == peer) {
-            Reach::Internal
-        } else {
-            Reach::Any
-        }
-    }
-
     /// Returns the destination of a REFER, unless it is invalid or its sender may not call it.
     fn destination(
-        &self,
+        &mut self,
+        party_id: PartyId,
         refer: &Message,
         found: Option<FoundDialog>,
-        reach: Reach,
     ) -> Option<Destination> {
         let named_dialog = DialogRef::named_by(refer);
         let mut headers = refer_to_fields(refer, USER_TO_USER);
@@ -348,30 +344,29 @@ impl EventContext<'_> {
             .filter(|found| found.is_callable(&self.call, self.router))
             .map(|found| found.location);
 
-        let mut targets = Vec::new();
+        let Resolved {
+            mut dial,
+            application,
+        } = match &dialog {
+            Some(_) => Resolved::default(),
+            None => self.resolve_target(party_id, &to),
+        };
+        dial.headers.0.extend(headers);
+
+        let targets = &mut dial.to.0;
+        targets.extend(dialog.as_ref().map(|dialog| dialog.target.clone()));
         if let Some(other_call) = &internal {
-            targets.push(other_call.uri.clone());
-        }
-        if let Some(dialog) = &dialog {
-            targets.push(dialog.target.clone());
-        } else if self.is_allowed_transfer_target(&to, reach) {
-            targets.push(to.clone());
+            // A party has only one internal target.
+            targets.retain(|uri| application.as_ref().is_none_or(|app| app.uri != *uri));
+            targets.insert(0, other_call.uri.clone());
         }
 
         let destination = Destination {
             to,
-            targets,
-            headers,
-            internal,
+            dial,
+            internal: internal.or(application),
             dialog,
         };
         destination.is_valid().then_some(destination)
-    }
-
-    /// Returns whether a transferor may choose this URI.
-    fn is_allowed_transfer_target(&self, uri: &str, reach: Reach) -> bool {
-        let dial_to = &self.settings.dial_to;
-        let target = Target::new(uri, ChosenBy::Transferor { dial_to });
-        target.check(self.router).is_ok() && (reach == Reach::Any || !is_public_number(uri))
     }
 }

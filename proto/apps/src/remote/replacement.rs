@@ -3,15 +3,17 @@
 //! This is the receiving side of an attended transfer or a call pickup. The other call sends an
 //! INVITE over an internal dialog, and names one of this call's dialogs. That dialog ends, and the
 //! new leg becomes the leg of its party. The party keeps its name and its partner, so the
-//! application continues unchanged.
+//! application continues unchanged. For a party that is being dialled, that counts as its answer.
 
-use callring_app::{Command, LegId, Message, Reply, RequestId};
+use callring_app::{Call, Command, LegId, Message, Reply, RequestId};
 
 use super::legs::Legs;
 use super::negotiation::Negotiation;
 use super::party::{Parties, PartyId, PartyStage};
 use super::setup::LegSetup;
+use crate::media::codecs::Codecs;
 use crate::media::commands::MediaProfile;
+use crate::media::profile::is_encryption_incompatible;
 use crate::routing::dialler::internal::{NOT_REPLACEABLE, ReplacementRequest, log_joined_call};
 
 /// Returns the leg that is bridged to `leg`, or one that is being dialled for it. If the partner is
@@ -24,17 +26,32 @@ pub(super) fn other_leg(parties: &Parties, leg: LegId) -> Option<LegId> {
     Some(partner.leg.or(ringing_leg).unwrap_or(leg))
 }
 
+/// Returns the party that is being dialled, if `leg` is one of its early dialogs.
+pub(super) fn ringing_party(call: &Call<'_, ()>, parties: &Parties, leg: LegId) -> Option<PartyId> {
+    let dialled = call.context().legs.root(leg)?;
+    let (party_id, _) = parties.find_fork(|fork| fork.leg == Some(dialled))?;
+    Some(party_id)
+}
+
 /// Returns the ID and the leg of the party whose endpoint `invite` replaces, or else the status
 /// with which to reject it.
 fn replaced_party(legs: &Legs<'_>, invite: &Message) -> Result<(PartyId, LegId), u16> {
     let request = ReplacementRequest::of(invite).ok_or(400_u16)?;
     let leg = request.leg(&legs.call).ok_or(NOT_REPLACEABLE)?;
-    let party_id = legs.parties.by_leg(leg).ok_or(NOT_REPLACEABLE)?;
+    let ringing = ringing_party(&legs.call, legs.parties, leg);
+    let party_id = ringing.or_else(|| legs.parties.by_leg(leg));
+    let party_id = party_id.ok_or(NOT_REPLACEABLE)?;
     let party = &legs.parties[party_id];
-    let partner_leg = other_leg(legs.parties, leg);
+    let partner_leg = match ringing {
+        Some(_) => legs
+            .parties
+            .partner_of(party_id)
+            .and_then(|id| legs.parties[id].leg),
+        None => other_leg(legs.parties, leg),
+    };
 
-    if partner_leg.is_none()
-        || party.is_hangup_pending
+    if party.is_hangup_pending
+        || party.is_superseded
         || request.may_close_cycle(&legs.call, partner_leg)
         || request.lacks_tls(&legs.call, partner_leg)
     {
@@ -44,7 +61,29 @@ fn replaced_party(legs: &Legs<'_>, invite: &Message) -> Result<(PartyId, LegId),
     if request.is_early_only && party.is_up() {
         return Err(486);
     }
+
+    // A pickup cannot be undone, so it is rejected in advance if the media could not be bridged.
+    if ringing.is_some() && !legs.settings.media {
+        let offer = legs.offer_without_engine(party_id);
+        let is_disjoint = Codecs::of(&offer).is_disjoint(&Codecs::of(invite.sdp()));
+        if is_disjoint || is_encryption_incompatible(&offer, invite.sdp()) {
+            return Err(488);
+        }
+    }
     Ok((party_id, leg))
+}
+
+/// Lets the current leg answer for a party that is being dialled. Its INVITE `id` is answered like
+/// a later offer of that party.
+fn pick_up(setup: &mut LegSetup<'_>, party_id: PartyId, id: RequestId) {
+    let party = &mut setup.legs.parties[party_id];
+    party.line = setup.engine.new_line();
+    party.profile = MediaProfile::default();
+    party.redial = None;
+    party.sdp = Negotiation::default();
+    party.sdp.request = Some(id);
+
+    setup.on_answered(party_id, 200, &[]);
 }
 
 /// Handles the initial INVITE of the current leg, which is internal.
@@ -54,6 +93,10 @@ pub(super) fn on_invite(setup: &mut LegSetup<'_>, id: RequestId, invite: &Messag
         Ok(replaced) => replaced,
         Err(status) => return legs.call.respond(id, Reply::new(status)),
     };
+
+    if legs.parties[party_id].is_dialing() {
+        return pick_up(setup, party_id, id);
+    }
 
     // The recordings of the replaced leg and its outstanding requests end with it.
     legs.ivr()

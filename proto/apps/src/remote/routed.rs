@@ -10,7 +10,7 @@ use super::arguments::ROUTE_PREFIX;
 use super::commands::Dial;
 use super::display_name::display_name;
 use crate::common::uri_of;
-use crate::routing::{AddressField, Router};
+use crate::routing::{AddressField, Plan, Router};
 
 /// The placeholder host of a `from` for which a TwiML application has given only a number.
 const NO_HOST: &str = "@callring.invalid";
@@ -40,13 +40,7 @@ pub(super) fn expand(
         match router.route_number(app, number, from.as_deref().or(caller)) {
             Ok(plan) => {
                 is_routed = true;
-                dial.is_emergency |= plan.is_emergency;
-                dial.to.0.extend(plan.ordered_targets(seed));
-                if let Some(address) = plan.header_policy.address(AddressField::From) {
-                    dial.from = Some(uri_of(address).to_owned());
-                    dial.from_name = display_name(address).or(dial.from_name.take());
-                }
-                dial.headers.0.extend(plan.header_policy.add);
+                apply_plan(dial, plan, seed);
             }
             Err(reason) => result = Err(format!("to: {target}: {reason}")),
         }
@@ -56,6 +50,17 @@ pub(super) fn expand(
         complete_from(dial);
     }
     result
+}
+
+/// Adds the targets of a route to a command, with the route's `from` and added header fields.
+pub(super) fn apply_plan(dial: &mut Dial, plan: Plan, seed: u64) {
+    dial.is_emergency |= plan.is_emergency;
+    dial.to.0.extend(plan.ordered_targets(seed));
+    if let Some(address) = plan.header_policy.address(AddressField::From) {
+        dial.from = Some(uri_of(address).to_owned());
+        dial.from_name = display_name(address).or(dial.from_name.take());
+    }
+    dial.headers.0.extend(plan.header_policy.add);
 }
 
 /// If `from` has the placeholder host, replaces that with the host of the first target, because a

@@ -12,10 +12,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use callring_app::internal_dialog::is_internal;
 use callring_app::{
     Callee, Dial, EndCause, HangupOptions, LegId, Message, RedialStage, Reply, RequestId,
 };
 use callring_base::peer::is_sips;
+use callring_sip::Uri;
 use serde::{Deserialize, Serialize};
 
 use super::arguments::is_uri;
@@ -31,7 +33,9 @@ use crate::common::{Ms, check_limits, header_uri, uri_of};
 use crate::media::commands::LineId;
 use crate::media::line_session::LineSession;
 use crate::routing::dialler::forking::UserBindings;
-use crate::routing::dialler::internal::{NOT_REPLACEABLE, TransferPolicy, log_joined_call};
+use crate::routing::dialler::internal::{
+    NOT_REPLACEABLE, TransferPolicy, is_internal_field, is_internal_leg, log_joined_call,
+};
 use crate::routing::dialler::rights::{ChosenBy, Priority, Target};
 use crate::routing::identity::{IdentityFilter, Trust};
 use crate::routing::{HeaderPolicy, identity, peers};
@@ -51,7 +55,7 @@ fn headers_by_name(fields: Vec<(String, String)>) -> BTreeMap<String, String> {
         let name = name.to_ascii_lowercase();
         // The size in JSON, with four quotes, a colon and a comma.
         let size = name.len() + value.escape_default().count() + 6;
-        if size > budget || name.ends_with("authorization") {
+        if size > budget || name.ends_with("authorization") || is_internal_field(&name) {
             continue;
         }
         budget -= size;
@@ -107,7 +111,10 @@ impl LegSetup<'_> {
     /// Admits or rejects the call's first INVITE, and queues the `incoming` event.
     pub(super) fn on_incoming(&mut self, id: RequestId, invite: &Message) {
         let source = self.legs.call.source();
+        // The caller of a transferred call already counts in the call that it has come from.
+        let is_transferred = is_internal_leg(&self.legs.call, self.legs.call.leg());
         let peer = self.legs.router.caller(invite, source);
+        let peer = peer.filter(|_| !is_transferred);
         let rejection = match invite.max_forwards() {
             Some(0) => Some(Reply::new(483)),
             _ => check_limits(&mut self.legs.call, peer),
@@ -228,17 +235,20 @@ impl LegSetup<'_> {
     fn next_target(&mut self, party_id: PartyId) {
         let legs = &mut self.legs;
         let party = &mut legs.parties[party_id];
+        let has_tried_internal = party.current_internal_target().is_some();
         let Some(dialing) = &mut party.dialing else {
             return;
         };
 
         // In an attended transfer, the first target is the call that has the consulted party. If
         // that call cannot replace its dialog, the consulted party is dialled again as the next
-        // target, without Replaces. Any other failure is final.
+        // target, without Replaces. An application follows a user only if that does not exist.
+        // Any other failure is final.
         let has_tried_target = !dialing.target.is_empty();
         if party.internal_target.is_some() && has_tried_target {
             match dialing.status {
-                NOT_REPLACEABLE => party.internal_target = None,
+                NOT_REPLACEABLE if has_tried_internal => party.internal_target = None,
+                404 if !has_tried_internal => {}
                 _ => dialing.drop_targets(),
             }
         }
@@ -250,6 +260,7 @@ impl LegSetup<'_> {
 
         let uri = dialing.target.clone();
         let internal = party.internal_target.as_ref();
+        let internal = internal.filter(|internal| internal.uri == uri);
         // A `registered:` target would not show that the user must be reached over TLS.
         let shown = if is_sips(&dialled) { &dialled } else { &uri };
         party.cdr.to = truncate(internal.map_or(shown, |target| &target.party)).to_owned();
@@ -287,10 +298,24 @@ impl LegSetup<'_> {
         )
     }
 
+    /// Returns the party for which this one is dialled: its partner or, in a transfer from a room,
+    /// the caller if that stays in the room.
+    fn dialled_for(&self, party_id: PartyId) -> Option<&Party> {
+        let parties = &*self.legs.parties;
+        if let Some(partner) = parties.partner_of(party_id) {
+            return Some(&parties[partner]);
+        }
+
+        let party = &parties[party_id];
+        let room = party.room().filter(|_| party.is_successor)?;
+        parties
+            .iter()
+            .find(|other| other.cdr.incoming && !other.is_superseded && other.room() == Some(room))
+    }
+
     /// Returns the caller's leg, if the party is dialled for it.
     fn caller_of(&self, party_id: PartyId) -> Option<LegId> {
-        let parties = &*self.legs.parties;
-        let partner = &parties[parties.partner_of(party_id)?];
+        let partner = self.dialled_for(party_id)?;
         if partner.cdr.incoming {
             partner.leg
         } else {
@@ -315,7 +340,13 @@ impl LegSetup<'_> {
             let dialog = self.legs.call.at(caller).dialog();
             let filter = origin.filter_towards(trust);
             let addresses = [dialog.remote_uri.clone(), to];
-            return filter.addresses(addresses, uri, &dialog.flow.advertise);
+            // An internal dialog has no advertised address, but the URI that leads to us has one.
+            let called = Uri::parse(&origin.called);
+            let ours = match &called {
+                Ok(called) if is_internal(&dialog.flow) && called.is_sip() => called.host.as_str(),
+                _ => &dialog.flow.advertise,
+            };
+            return filter.addresses(addresses, uri, ours);
         } else if let Some(origin) = &*self.origin
             && is_uri(&origin.called)
         {
@@ -371,19 +402,19 @@ impl LegSetup<'_> {
         dialing: &Dialing,
         fork: &Fork,
     ) -> Option<Dial> {
-        let parties = &*self.legs.parties;
-        let internal = parties[party_id].internal_target.as_ref()?;
-        let partner = &parties[parties.partner_of(party_id)?];
+        let partner = self.dialled_for(party_id);
+        let is_for_caller = partner.is_some_and(|partner| partner.cdr.incoming);
+        // A room has no leg of its own, so the call's oldest leg stands for it.
+        let leg = partner.and_then(|partner| partner.leg);
+        let leg = leg.unwrap_or_else(|| self.legs.call.context().legs.first_id());
 
-        let mut dial = internal.invite(
-            &mut self.legs.call,
-            partner.leg?,
-            TransferPolicy::ExecuteAll,
-        );
+        let internal = self.legs.parties[party_id].internal_target.as_ref();
+        let internal = internal.filter(|internal| internal.uri == dialing.target)?;
+        let mut dial = internal.invite(&mut self.legs.call, leg, TransferPolicy::ExecuteAll);
         dial.headers
             .extend(dialing.invite(fork, &internal.uri).headers);
 
-        if partner.cdr.incoming
+        if is_for_caller
             && let Some(origin) = &*self.origin
             && origin.caller.hides_name()
         {
@@ -458,7 +489,8 @@ impl LegSetup<'_> {
             self.legs.on_sdp_answer(party_id, response.sdp());
         }
 
-        if !std::mem::replace(&mut self.legs.parties[party_id].has_rung, true) {
+        let party = &mut self.legs.parties[party_id];
+        if !std::mem::replace(&mut party.has_rung, true) && !party.is_successor {
             let status = response.status().unwrap_or(180);
             self.legs
                 .queue_event(party_id, &AppEvent::Ringing { status });
@@ -480,6 +512,18 @@ impl LegSetup<'_> {
         };
 
         legs.with_dialing(party_id, |dialing, _| drop(dialing.take_fork(fork.line)));
+        let party = &mut legs.parties[party_id];
+        party.line = fork.line;
+        party.profile = fork.profile;
+
+        let answer = &legs.call.dialog().session.remote;
+        self.on_answered(party_id, status, answer);
+    }
+
+    /// Makes the current leg that of a party which is being dialled, and cancels its forks.
+    /// `answer` is the SDP answer to our offer, and is empty if the leg has made the offer.
+    pub(super) fn on_answered(&mut self, party_id: PartyId, status: u16, answer: &[u8]) {
+        let legs = &mut self.legs;
         legs.cancel_forks(party_id, &HangupOptions::elsewhere());
 
         let dialog = legs.call.dialog();
@@ -487,8 +531,6 @@ impl LegSetup<'_> {
         let party = &mut legs.parties[party_id];
         party.stage = PartyStage::Up;
         party.leg = Some(legs.call.leg());
-        party.line = fork.line;
-        party.profile = fork.profile;
         party.dialing = None;
         party.partner = None;
         party.from_name = None;
@@ -509,9 +551,11 @@ impl LegSetup<'_> {
             _ => AppEvent::Answered { status, to },
         };
 
-        legs.on_sdp_answer(party_id, &dialog.session.remote);
-        legs.queue_event(party_id, &event);
-        legs.end_referral(party_id);
+        legs.on_sdp_answer(party_id, answer);
+        if !legs.parties[party_id].is_successor {
+            legs.queue_event(party_id, &event);
+        }
+        legs.on_referral_answered(party_id);
         log_joined_call(&mut legs.call);
 
         if let Some(partner) = partner {

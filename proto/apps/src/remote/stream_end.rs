@@ -18,7 +18,14 @@ impl Legs<'_> {
     /// Ends the stream in one of the party's slots.
     pub(super) fn end_slot(&mut self, party_id: PartyId, slot: Slot, end: StreamEnd<'_>) {
         match slot {
-            Slot::Main => self.end_main_stream(party_id, end),
+            Slot::Main => {
+                let membership = self.parties[party_id].membership();
+                let is_link = membership.is_some_and(|room| room.participant.is_link);
+                self.end_main_stream(party_id, end);
+                if is_link && end == StreamEnd::RoomEnded {
+                    self.hang_up(party_id);
+                }
+            }
             Slot::RoomBot => {
                 self.end_room_bot(party_id, end);
             }

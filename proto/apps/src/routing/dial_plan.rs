@@ -38,7 +38,7 @@ pub use self::route::{REGISTERED, Route, RouteWebhook, RoutingConfig};
 use self::summary::TableSummary;
 pub use self::test_call::TestCall;
 use super::peers::{self, Peer};
-use super::router::{Plan, Router};
+use super::router::{ApplicationRoute, Plan, Router};
 use super::transfer_rules::TransferRules;
 use crate::media::commands::MediaProfile;
 
@@ -201,6 +201,10 @@ impl Router for DialPlan {
             Ok(routed) => Ok(routed.plan),
             Err(rejection) => Err(rejection.reason),
         }
+    }
+
+    fn application_route(&self, invite: &Message, source: Source<'_>) -> Option<ApplicationRoute> {
+        self.route_to_application(invite, source)
     }
 
     fn route_name(&self, invite: &Message, source: Source<'_>) -> Option<String> {

@@ -25,6 +25,26 @@ pub enum Redirects {
     Follow,
 }
 
+/// Whether the caller gets the early media of a route's targets.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EarlyMedia {
+    /// Provisional responses are forwarded with their SDP.
+    #[default]
+    Pass,
+    /// They are forwarded as 180 without SDP, so that the caller plays its own ringback tone.
+    Withhold,
+}
+
+/// A route that leads to an application of this cluster, rather than to targets.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ApplicationRoute {
+    /// The application, if it is not the default one.
+    pub name: Option<&'static str>,
+    /// Whether the route applies whatever is dialled.
+    pub is_catch_all: bool,
+}
+
 /// How a route spreads calls over a *farm*: a set of interchangeable servers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Balance {
@@ -73,6 +93,8 @@ pub struct Plan {
     pub redirects: Redirects,
     /// Whether the REFERs and redirects of both parties are executed.
     pub transfers: Transfers,
+    /// Whether the caller gets early media.
+    pub early_media: EarlyMedia,
 }
 
 impl Default for Plan {
@@ -93,6 +115,7 @@ impl Default for Plan {
             webhook: None,
             redirects: Redirects::default(),
             transfers: Transfers::default(),
+            early_media: EarlyMedia::default(),
         }
     }
 }
@@ -167,6 +190,13 @@ pub trait Router: Send + Sync + 'static {
     fn route_number(&self, app: &str, number: &str, from: Option<&str>) -> Result<Plan, String> {
         let _ = (app, number, from);
         Err("there is no dial plan".to_owned())
+    }
+
+    /// Returns the application that would serve `invite` from `source`, unless that is a B2BUA.
+    #[doc(hidden)]
+    fn application_route(&self, invite: &Message, source: Source<'_>) -> Option<ApplicationRoute> {
+        let _ = (invite, source);
+        None
     }
 
     /// Returns the name of the route that matches `invite`, or its number, counted from 1, if it

@@ -56,7 +56,8 @@ state_layout! {
         1 => failover, 2 => has_rung, 3 => executes_transfers, 4 => transfers, 5 => forwards,
         6 => users, 7 => replaced_user, 8 => transfer, 9 => internal_target, 10 => replacement,
         11 => codecs, 15 => passes_transfers, 16 => is_rerouted, 17 => referred_leg,
-        20 => rings_again, 21 => is_emergency, 22 => max_duration
+        20 => rings_again, 21 => is_emergency, 22 => max_duration, 30 => early_media,
+        31 => ringback, 32 => converted_digits
     ]
 }
 

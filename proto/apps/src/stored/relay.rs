@@ -131,14 +131,18 @@ impl<'de> Deserialize<'de> for MediaState {
     }
 }
 
-/// The tag of [`RelayContext::is_optional`].
+/// The tags of the fields of a [`RelayContext`] that its positional layout lacks.
 const IS_OPTIONAL: Tag = 1;
+const INSERTS_DIGITS: Tag = 10;
+const TONE: Tag = 11;
 
 impl RelayRequest {
     /// Encodes a task's payload: the request, the context, and tagged fields.
     pub(crate) fn encode(&self, context: &RelayContext) -> Vec<u8> {
         let mut fields = Extensions::default();
         set(&mut fields, IS_OPTIONAL, &context.is_optional);
+        set(&mut fields, INSERTS_DIGITS, &context.inserts_digits);
+        set(&mut fields, TONE, &context.tone);
         encode(&(self, context), &fields)
     }
 
@@ -149,7 +153,10 @@ impl RelayRequest {
     pub fn decode(payload: &[u8]) -> Result<(Self, RelayContext), ExtensionError> {
         let (request, mut suffix) = Suffix::split(payload)?;
         let mut context: RelayContext = suffix.section()?.unwrap_or_default();
-        context.is_optional = get(&suffix.finish()?, IS_OPTIONAL)?;
+        let fields = suffix.finish()?;
+        context.is_optional = get(&fields, IS_OPTIONAL)?;
+        context.inserts_digits = get(&fields, INSERTS_DIGITS)?;
+        context.tone = get(&fields, TONE)?;
         Ok((request, context))
     }
 }
@@ -281,7 +288,7 @@ mod tests {
             sibling: vec![7, 1],
             is_monitored: true,
             hold: Some("hold.wav".into()),
-            is_optional: false,
+            ..RelayContext::default()
         });
         assert_eq!(postcard::to_stdvec(&state).unwrap(), golden);
         assert_eq!(read(golden).unwrap().context, state.context);

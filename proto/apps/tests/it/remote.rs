@@ -11,6 +11,7 @@ mod dial_options;
 mod dial_plan;
 mod dialler;
 mod dialling_from_rooms;
+mod digits;
 mod encryption;
 mod failed_handlers;
 pub(crate) mod fixture;

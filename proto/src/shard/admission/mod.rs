@@ -232,6 +232,7 @@ impl Admission {
 
 fn classify(apps: &Apps, peers: &PeerTable, flow: &Flow) -> SourceClass {
     match apps.peer(peers.source_of(flow)) {
+        _ if callring_app::internal_dialog::is_internal(flow) => SourceClass::Loopback,
         Some(name) => SourceClass::Peer(name.into()),
         None if flow.remote.ip().to_canonical().is_loopback() => SourceClass::Loopback,
         None => SourceClass::Unknown,

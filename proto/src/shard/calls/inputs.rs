@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 use callring_app::inactivity::Inactivity;
-use callring_app::internal_dialog::is_internal;
+use callring_app::internal_dialog::joins_call;
 use callring_app::{Event, Signal};
 use callring_base::error::{SignalError, SignalRejection};
 use callring_base::flow::{Flow, FlowId};
@@ -137,13 +137,13 @@ impl CallsHandler<'_> {
         if is_initial_invite {
             match kind {
                 // Another call of the cluster joins this one, through an internal dialog.
-                RequestKind::New if is_internal(flow) => {
+                RequestKind::New if joins_call(&request, flow) => {
                     return CallRunner { key, call, cx }.add_internal_leg(&request, flow, now);
                 }
                 // The call is already answered, so this is a late copy of its INVITE that another
                 // member has forwarded again (SIP.md S3.8).
                 RequestKind::New if call.accounting.answered_ms.is_some() => return false,
-                RequestKind::Retransmission if !is_internal(flow) => {
+                RequestKind::Retransmission if !joins_call(&request, flow) => {
                     cx.cluster.setup_mut().on_invite_retransmitted(key, now);
                 }
                 _ => {}

@@ -10,7 +10,7 @@
 
 use bytes::Bytes;
 use callring_app::Signal;
-use callring_app::internal_dialog::is_internal;
+use callring_app::internal_dialog::joins_call;
 use callring_base::app_version::AppVersion;
 use callring_base::error::SignalError;
 use callring_base::flow::Flow;
@@ -42,11 +42,11 @@ use crate::shard::subscriptions::is_subscription;
 use crate::shard::trace::released_step;
 use crate::shard::{incoming_call, registrar};
 
-/// Returns whether a message is the initial request of a call. The INVITE of an internal dialog,
-/// which joins two calls of the cluster, is not: it belongs to an existing call.
+/// Returns whether a message is the initial request of a call. An internal INVITE that joins two
+/// calls of the cluster is not: it belongs to an existing call.
 fn starts_call(message: &Message, flow: &Flow) -> bool {
     let is_initial = message.is_request() && message.to_tag().is_none();
-    is_initial && message.method().may_begin() && !is_internal(flow)
+    is_initial && message.method().may_begin() && !joins_call(message, flow)
 }
 
 impl Shard {

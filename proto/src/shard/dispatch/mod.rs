@@ -710,6 +710,12 @@ impl Shard {
         if parsed.is_err() {
             super::ingress::repair_received(&mut bytes, &mut parsed);
         }
+        if let Ok(message) = &mut parsed
+            && let Some(recovered) = callring_sip::repair::recover_sdp(message, &bytes)
+        {
+            bytes = recovered.bytes().clone();
+            *message = recovered;
+        }
 
         // A message from another shard's connection has already been sequenced there.
         if self.cx.node.holds_connection(&flow)

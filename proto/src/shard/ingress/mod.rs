@@ -15,7 +15,7 @@ mod out_of_dialog;
 mod overload;
 
 use bytes::Bytes;
-use callring_app::internal_dialog::{self, is_internal};
+use callring_app::internal_dialog;
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
 use callring_base::reason::Reason;
@@ -161,7 +161,7 @@ impl IngressHandler<'_> {
     ) -> Option<IngressRoute> {
         // An internal dialog joins two calls of the cluster. Its INVITE or CANCEL names the call in
         // the Request-URI (SIP.md S7.2).
-        if is_internal(&flow) {
+        if internal_dialog::joins_call(&request, &flow) {
             let call = internal_dialog::call_in(request.request_uri())?;
             let hint = owner_hint(self.cx.node.me().node);
             return self.on_located(Locator { call, hint }, flow, bytes, request, now);

@@ -12,6 +12,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
+use callring_app::internal_dialog::is_internal;
 use callring_app::{PlacementHint, Source};
 use callring_base::flow::Flow;
 use callring_base::ids::{CallId, MemberId};
@@ -85,7 +86,8 @@ impl IngressHandler<'_> {
             return None;
         }
 
-        if inbound.hops == 0 && inbound.request.method().may_begin() {
+        let is_from_endpoint = inbound.hops == 0 && !is_internal(&inbound.flow);
+        if is_from_endpoint && inbound.request.method().may_begin() {
             self.cx.cluster.connectivity_mut().on_endpoint_contact(now);
         }
 

@@ -6,7 +6,7 @@
 //! connection (FLOWS.md F4.1). Connections that a UA has abandoned are closed too (F3.2).
 
 use bytes::Bytes;
-use callring_app::internal_dialog::is_internal;
+use callring_app::internal_dialog::{is_internal, joins_call};
 use callring_app::{Apps, PeerTable};
 use callring_base::flow::{Flow, Transport};
 use callring_base::ids::{CallId, NodeId};
@@ -185,7 +185,7 @@ impl Sender<'_> {
             Method::Ack => {}
             // RFC 3261 9.2: the request existed and already has its final response.
             Method::Bye | Method::Cancel => self.respond(message, flow, 200),
-            _ if message.to_tag().is_none() && !is_internal(flow) => {} // RFC 6026 7.1: absorbed
+            _ if message.to_tag().is_none() && !joins_call(message, flow) => {} // RFC 6026 7.1
             _ if self.cluster.connectivity().is_in_grace_period() => {} // the UA will retransmit
             _ => self.respond(message, flow, 481),
         }

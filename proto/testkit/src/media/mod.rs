@@ -179,6 +179,14 @@ impl MediaEngines {
         })
     }
 
+    /// Returns where the call's stream with this token sends its audio.
+    #[must_use]
+    pub fn stream_endpoint(&self, call: CallId, token: u64) -> Option<&MediaAddress> {
+        let mut lines = self.sessions.get(&(self.live, call))?.lines.values();
+        let line = lines.find(|line| line.destination == Destination::Stream(token))?;
+        line.endpoint.as_ref()
+    }
+
     /// Returns what else the call's line with the address `to` has on the live engine.
     #[must_use]
     pub fn line_audio(&self, call: CallId, to: &MediaAddress) -> Option<&LineAudio> {

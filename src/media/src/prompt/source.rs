@@ -144,8 +144,12 @@ pub(super) async fn load(
     })
 }
 
-/// Loads a file that the configuration names. The error begins with its path.
+/// Loads a file that the configuration names, or the ringback tone. The error begins with its path.
 pub(super) async fn load_file(path: &str) -> Result<Bytes, String> {
+    if path == RINGING {
+        return Ok(ringing());
+    }
+
     let owned = Path::new(path).to_owned();
     let read = async {
         DirectoryThreads::of_file(&owned)

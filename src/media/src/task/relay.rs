@@ -12,9 +12,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use callring_apps::b2bua::media_relay::{
-    CallSide, KeyExchange, LegProfile, RelayContext, RelayOp, RelayRequest, RelayedSdp, TASK,
+    CallSide, KeyExchange, LegProfile, RelayContext, RelayOp, RelayRequest, RelayTone, RelayedSdp,
+    TASK,
 };
-use callring_apps::media_commands::{MediaResponse, StepResult};
+use callring_apps::media_commands::{MediaResponse, RINGING, StepResult};
 use callring_proto::app::TaskRun;
 use callring_runtime::service_errors::{Service, ServiceErrors, ServiceKind};
 use callring_runtime::tasks::Tasks;
@@ -35,6 +36,10 @@ const SUITES: &str = "AEAD_AES_256_GCM AEAD_AES_128_GCM AES_256_CM_HMAC_SHA1_80 
 
 /// The suite that every SDES endpoint supports (RFC 4568 6.2).
 const DEFAULT_SUITE: &str = "AES_CM_128_HMAC_SHA1_80";
+
+/// The length of a digit that the engine inserts, and of the pause after it.
+const DIGIT_MS: u32 = 160;
+const DIGIT_PAUSE_MS: u32 = 100;
 
 /// Locates a relay session: a pair of tags in the call's entry on an engine.
 #[derive(Clone, Copy)]
@@ -84,6 +89,13 @@ impl RelayMemo {
         format!("callee-{}", self.number)
     }
 
+    fn tag_of(self, side: CallSide) -> String {
+        match side {
+            CallSide::Caller => self.caller_tag(),
+            CallSide::Callee => self.callee_tag(),
+        }
+    }
+
     fn lacks_callee_tag(self) -> bool {
         self.branch.is_some_and(|branch| !branch.has_tag)
     }
@@ -107,7 +119,7 @@ pub(crate) fn add(tasks: Tasks, engines: &Engines, prompts: Arc<PromptCache>) ->
 }
 
 /// Plays a route's `hold` file to the caller during a *redial*, in which the call dials a
-/// replacement for a callee that has failed.
+/// replacement for a callee that has failed. It also plays the ringback tone of a transfer.
 struct HoldPlayer {
     prompts: Arc<PromptCache>,
     errors: ServiceErrors,
@@ -116,6 +128,8 @@ struct HoldPlayer {
 impl HoldPlayer {
     /// The time that a prompt must fill, which is the limit of a redial.
     const DURATION_MS: u32 = 30_000;
+    /// The same for the ringback tone, which is the default ring timeout of a transfer.
+    const RINGBACK_MS: u32 = 300_000;
 
     /// Plays the file at `path` to `tag`, or stops it if `path` is empty. The call continues after
     /// a failure.
@@ -142,11 +156,49 @@ impl HoldPlayer {
 
         let play = async {
             let audio = self.prompts.file(path).await.map_err(MediaError::Refused)?;
-            player.start_loop(audio, Self::DURATION_MS).await
+            let duration_ms = match path {
+                RINGING => Self::RINGBACK_MS,
+                _ => Self::DURATION_MS,
+            };
+            player.start_loop(audio, duration_ms).await
         };
         match play.await {
             Ok(()) => self.errors.succeeded(&service, began),
             Err(error) => self.errors.report(&service, Some(key), &error),
+        }
+    }
+
+    /// Plays a tone to one side of a session. The call continues after a failure.
+    async fn play_tone(
+        &self,
+        engine: Arc<Engine>,
+        mut session: EngineSession<'_>,
+        memo: RelayMemo,
+        tone: RelayTone,
+    ) {
+        let key = session.key;
+        match tone {
+            RelayTone::Ringback(recipient) => {
+                // The transferor's hold music would be interleaved with the tone. The command fails
+                // if the transfer has already ended, and has deleted the session.
+                let transferor = json!({"from-tag": memo.tag_of(recipient.opposite())});
+                if session.request("block media", transferor).await.is_ok() {
+                    self.play(engine, session, &memo.tag_of(recipient), RINGING)
+                        .await;
+                }
+            }
+            RelayTone::Digit(recipient, digit) => {
+                // The engine inserts the digit into the audio that comes from this tag.
+                let fields = json!({
+                    "from-tag": memo.tag_of(recipient.opposite()),
+                    "code": digit.to_string(),
+                    "duration": DIGIT_MS,
+                    "pause": DIGIT_PAUSE_MS,
+                });
+                if let Err(error) = session.request("play DTMF", fields).await {
+                    tracing::warn!(?key, %error, "cannot convert a digit from INFO to RTP");
+                }
+            }
         }
     }
 }
@@ -157,7 +209,7 @@ async fn run(engines: Engines, hold: Arc<HoldPlayer>, run: TaskRun) -> postcard:
 
     let executed = match RelayMemo::decode(&request.memo)? {
         Some(memo) => {
-            let result = execute(&engines, &run, &request, context.profile.as_ref(), memo).await;
+            let result = execute(&engines, &run, &request, &context, memo).await;
             Some(Executed { memo, result })
         }
         None => create(&engines, &run, &request, &context, sibling).await,
@@ -187,6 +239,10 @@ async fn run(engines: Engines, hold: Arc<HoldPlayer>, run: TaskRun) -> postcard:
             let session = EngineSession::new(engine, &run, request.number);
             hold.play(engine.clone(), session, &memo.caller_tag(), &path)
                 .await;
+        }
+        if let Some(tone) = context.tone {
+            let session = EngineSession::new(engine, &run, request.number);
+            hold.play_tone(engine.clone(), session, memo, tone).await;
         }
     }
 
@@ -230,7 +286,7 @@ async fn create(
 
     for engine in candidates {
         let memo = RelayMemo::new(engine.id(), request.number, sibling_memo);
-        match execute(engines, run, request, context.profile.as_ref(), memo).await {
+        match execute(engines, run, request, context, memo).await {
             // A full engine may have deleted the whole call, including the sibling session. The
             // call stays tracked there, so that the health check reports that loss to it.
             Err(MediaError::Full(_)) if Some(engine.id()) == sibling_engine => {}
@@ -246,9 +302,10 @@ async fn execute(
     engines: &Engines,
     run: &TaskRun,
     request: &RelayRequest,
-    profile: Option<&LegProfile>,
+    context: &RelayContext,
     memo: RelayMemo,
 ) -> Result<StepResult, MediaError> {
+    let profile = context.profile.as_ref();
     let engine = engines.by_id(memo.engine).ok_or(MediaError::Lost)?;
     let operation = &request.op;
 
@@ -257,11 +314,11 @@ async fn execute(
         return Ok(StepResult::Nothing);
     }
     if let RelayOp::Offer(sdp) | RelayOp::Answer(sdp) = operation {
-        engines.reject_control_ports(targets(&sdp.description))?;
+        engines.reject_control_ports(targets(&without_stray_bytes(&sdp.description)))?;
     }
 
     let mut session = EngineSession::new(engine, run, request.number);
-    let (command, fields) = match operation {
+    let (command, mut fields) = match operation {
         RelayOp::Offer(sdp) => ("offer", offer_fields(sdp, profile, memo)),
         RelayOp::Answer(sdp) => ("answer", answer_fields(sdp, profile, memo)),
         RelayOp::Attend if engines.keeps(engine, run.key).await => return Ok(StepResult::Nothing),
@@ -271,6 +328,12 @@ async fn execute(
             return Ok(StepResult::Nothing);
         }
     };
+
+    if context.inserts_digits
+        && let Some(flags) = fields["flags"].as_array_mut()
+    {
+        flags.push("inject-DTMF".into());
+    }
 
     session
         .describe(command, fields)
@@ -332,6 +395,25 @@ fn targets(description: &str) -> impl Iterator<Item = SocketAddr> {
     })
 }
 
+/// Removes the NUL bytes, trailing spaces and doubled spaces for which the engine would reject the
+/// SDP.
+fn without_stray_bytes(description: &str) -> String {
+    let mut tidy = String::with_capacity(description.len());
+    for line in description.replace('\0', "").lines() {
+        match line.trim_end() {
+            "" => continue,
+            // A session without a name has a single space (RFC 8866 5.3).
+            "s=" => tidy.push_str(line),
+            line if line.starts_with("c=") || line.starts_with("m=") || line.starts_with("o=") => {
+                tidy += &Vec::from_iter(line.split_whitespace()).join(" ");
+            }
+            line => tidy.push_str(line),
+        }
+        tidy.push_str("\r\n");
+    }
+    tidy
+}
+
 /// Builds the fields that the `offer` and `answer` commands have in common. In both, `from-tag` is
 /// the tag of the `offerer`.
 fn common_fields(sdp: &RelayedSdp, memo: RelayMemo, offerer: CallSide) -> Value {
@@ -343,7 +425,7 @@ fn common_fields(sdp: &RelayedSdp, memo: RelayMemo, offerer: CallSide) -> Value 
     };
 
     let mut fields = json!({
-        "sdp": sdp.description,
+        "sdp": without_stray_bytes(&sdp.description),
         "from-tag": from_tag,
         "replace": ["origin", "session-connection"],
         // Keep the ports, so that one UA's address change does not affect the other.
@@ -464,6 +546,13 @@ fn disabled_suites(offer: &str, kept: &str) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn engine_gets_sdp_without_stray_bytes() {
+        let sloppy = "v=0 \r\ns= \nc=IN IP4  192.0.2.9 \r\n\r\nm=audio 4 RTP/AVP  0 \r\n\0";
+        let tidy = "v=0\r\ns= \r\nc=IN IP4 192.0.2.9\r\nm=audio 4 RTP/AVP 0\r\n";
+        assert_eq!(without_stray_bytes(sloppy), tidy);
+    }
 
     #[test]
     fn every_stream_and_its_rtcp_is_a_target() {

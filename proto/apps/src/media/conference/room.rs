@@ -622,6 +622,13 @@ impl Room {
             if is_last {
                 self.end_as_emptied();
             }
+        } else if has_left
+            && self
+                .participants()
+                .all(|(_, seat)| seat.participant.is_link)
+        {
+            self.is_closed = true;
+            self.effects.signals = true;
         }
         Some(())
     }

@@ -17,11 +17,12 @@ use super::DialPlan;
 use super::matching::{Groups, MatchInput, Origin};
 use super::route::{REGISTERED, Route};
 use super::variables::Variables;
+use crate::routing::dialog_id::DialogRef;
 use crate::routing::header_policy::{AddressField, HeaderPolicy};
 use crate::routing::identity::{IdentityFilter, Party, Trust};
-use crate::routing::router::{Plan, Router as _};
+use crate::routing::router::{ApplicationRoute, Plan, Router as _};
 use crate::routing::template::{self, AddressTemplate, Value};
-use crate::routing::{balance, peers, route_webhook};
+use crate::routing::{B2BUA_APP, balance, peers, route_webhook};
 
 /// Why the routing table rejects a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -190,6 +191,17 @@ impl DialPlan {
                 .map_err(|rejection| rejection.status)?;
         }
 
+        // Only the B2BUA can pick a call up, whichever number the phone has dialled for that.
+        let is_pickup = source.user.is_some()
+            && *request.method() == Method::Invite
+            && DialogRef::named_by(request).is_some_and(|dialog| dialog.is_early_only());
+        if is_pickup && self.route_to_application(request, source).is_some() {
+            return Ok(AppSelection {
+                app: Some(B2BUA_APP),
+                early: None,
+            });
+        }
+
         if !self.summary.has_selection {
             return Ok(AppSelection::default());
         }
@@ -198,6 +210,28 @@ impl DialPlan {
         Ok(found
             .map(|found| found.route.selection())
             .unwrap_or_default())
+    }
+
+    /// Returns the application that serves a request, unless its route has targets or a webhook.
+    pub(super) fn route_to_application(
+        &self,
+        request: &Message,
+        source: Source<'_>,
+    ) -> Option<ApplicationRoute> {
+        let input = self.admit(request, source).ok()?;
+        let Some((MatchedRoute { route, .. }, _)) = self.find(&input) else {
+            return self.config.serves_unrouted.then_some(ApplicationRoute {
+                name: None,
+                is_catch_all: true,
+            });
+        };
+
+        let has_application = route.app.is_some() || self.config.serves_unrouted;
+        let has_targets = !route.targets.is_empty() || route.webhook.is_some();
+        (has_application && !has_targets).then_some(ApplicationRoute {
+            name: route.app,
+            is_catch_all: route.matches.uri.is_none() && route.matches.to.is_none(),
+        })
     }
 
     /// Routes a MESSAGE outside a dialog. See [`callring_app::Choose::route_message`].
@@ -304,6 +338,7 @@ impl DialPlan {
             header_policy: expand_policy(&route.header_policy, &variables)?,
             redirects: route.redirects,
             transfers: route.transfers,
+            early_media: route.early_media,
             webhook: route.webhook.as_ref().map(|webhook| {
                 route_webhook::task(
                     &webhook.url,

@@ -7,7 +7,8 @@ use callring_app::{AppSelection, Method};
 
 use super::matching::Matches;
 use crate::routing::{
-    Balance, FailoverPolicy, HeaderPolicy, Peer, PlacementRule, Plan, Redirects, Transfers,
+    Balance, EarlyMedia, FailoverPolicy, HeaderPolicy, Peer, PlacementRule, Plan, Redirects,
+    Transfers,
 };
 
 /// The target that denotes a registered user: the one in the Request-URI, or the one named after a
@@ -27,6 +28,8 @@ pub struct RoutingConfig {
     pub challenges_unknown: bool,
     /// The domains of registered users. A URI with an IP address as its host belongs to the first.
     pub domains: Vec<String>,
+    /// Whether the default application serves the calls that match no route, as all but `b2bua` do.
+    pub serves_unrouted: bool,
 }
 
 /// One entry of the routing table. The default matches every request and has no target.
@@ -85,6 +88,8 @@ pub struct Route {
     pub redirects: Redirects,
     /// Whether the REFERs and redirects of both parties are executed.
     pub transfers: Transfers,
+    /// Whether the caller gets early media.
+    pub early_media: EarlyMedia,
     /// If true, the media of these calls is never relayed.
     pub has_direct_media: bool,
 }
@@ -123,6 +128,7 @@ impl Default for Route {
             header_policy: HeaderPolicy::default(),
             redirects: Redirects::default(),
             transfers: Transfers::default(),
+            early_media: EarlyMedia::default(),
             has_direct_media: false,
         }
     }

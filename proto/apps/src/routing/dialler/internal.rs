@@ -4,14 +4,18 @@
 //! The calls are not merged. One dials the other over an
 //! [internal dialog](callring_app::internal_dialog), and the other puts that leg in the place of
 //! the dialog that is replaced.
+//!
+//! A transfer to an application uses an internal dialog too. Its INVITE starts a new call (S7.3).
 
 use std::time::Duration;
 
-use callring_app::internal_dialog::is_internal;
+use callring_app::internal_dialog::{APPLICATION_FIELD, has_marker, is_internal};
 use callring_app::{Call, Command, Dial, LegId, Message};
 use serde::{Deserialize, Serialize};
 
 use super::tls;
+use crate::common::is_among;
+use crate::routing::ApplicationRoute;
 
 /// The other call has its own ring timeouts, and may try several targets.
 const RING_TIMEOUT: Duration = Duration::from_mins(5);
@@ -20,15 +24,25 @@ const RING_TIMEOUT: Duration = Duration::from_mins(5);
 pub(crate) const NOT_REPLACEABLE: u16 = 481;
 
 /// The header field that has the [`ReplacementRequest`], in JSON.
-pub(crate) const REQUEST_FIELD: &str = "Callring-Replaces";
+const REQUEST_FIELD: &str = "Callring-Replaces";
+
+/// Precedes the application's name in [`InternalTarget::uri`].
+const APPLICATION_SCHEME: &str = "application:";
+
+/// Returns whether a header field has a meaning only in the INVITE of an internal dialog.
+pub(crate) fn is_internal_field(name: &str) -> bool {
+    is_among(name, &[REQUEST_FIELD, APPLICATION_FIELD])
+}
 
 /// The address and the dialog with which another call can be dialled over an internal dialog. That
-/// call returns it in the response to a dialog lookup.
+/// call returns it in the response to a dialog lookup. It can also stand for a new call of an
+/// application.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct InternalTarget {
-    /// The Request-URI that leads to the other call.
+    /// The Request-URI that leads to the other call, or the application.
     pub(crate) uri: String,
-    /// The URI under which the UA of the dialog knows its other party.
+    /// The URI under which the UA of the dialog knows its other party, or that leads to the
+    /// application.
     pub(crate) party: String,
     /// The local tag of the dialog.
     pub(crate) tag: String,
@@ -46,6 +60,22 @@ pub(crate) enum TransferPolicy {
 }
 
 impl InternalTarget {
+    /// Returns the target for the application to which the URI `dialled` is routed. Returns `None`
+    /// if an INVITE to that URI would go to an existing call instead.
+    pub(crate) fn application(route: ApplicationRoute, dialled: &str) -> Option<Self> {
+        (!has_marker(dialled)).then(|| Self {
+            uri: format!("{APPLICATION_SCHEME}{}", route.name.unwrap_or_default()),
+            party: dialled.to_owned(),
+            tag: String::new(),
+            is_early_only: false,
+        })
+    }
+
+    /// Returns whether the INVITE starts a new call.
+    pub(crate) fn is_application(&self) -> bool {
+        self.uri.starts_with(APPLICATION_SCHEME)
+    }
+
     /// Returns the INVITE, without its body, for the UA at the end of `leg`.
     pub(crate) fn invite<S>(
         &self,
@@ -53,13 +83,26 @@ impl InternalTarget {
         leg: LegId,
         transfers: TransferPolicy,
     ) -> Dial {
+        let application = self.uri.strip_prefix(APPLICATION_SCHEME);
+        let uri = application.map_or(&self.uri, |_| &self.party);
         // The scheme makes the other call keep to TLS as well.
-        let uri = match self.uri.strip_prefix("sip:") {
+        let uri = match uri.strip_prefix("sip:") {
             Some(rest) if tls::is_required(call) => format!("sips:{rest}"),
-            _ => self.uri.clone(),
+            _ => uri.clone(),
         };
 
         let dialog = call.at(leg).dialog();
+        let dial = Dial {
+            to: format!("<{}>", self.party),
+            ring_timeout: RING_TIMEOUT,
+            ..Dial::new(&uri, &dialog.remote_uri)
+        };
+        match application {
+            Some("") => return dial,
+            Some(name) => return dial.header(APPLICATION_FIELD, name),
+            None => {}
+        }
+
         let request = ReplacementRequest {
             tag: self.tag.clone(),
             is_early_only: self.is_early_only,
@@ -68,12 +111,7 @@ impl InternalTarget {
             executes_transfers: transfers == TransferPolicy::ExecuteAll,
         };
         let request = serde_json::to_string(&request).expect("strings and flags are valid JSON");
-
-        Dial {
-            to: format!("<{}>", self.party),
-            ring_timeout: RING_TIMEOUT,
-            ..Dial::new(&uri, &dialog.remote_uri).header(REQUEST_FIELD, &request)
-        }
+        dial.header(REQUEST_FIELD, &request)
     }
 }
 

@@ -35,7 +35,8 @@ pub(crate) enum ChosenBy<'a> {
     Registration(&'a Binding),
     /// The UA of a dialog that is replaced or joined, in its Contact and Record-Route.
     Dialog { routes: &'a [String] },
-    /// Another call, which has offered an internal dialog. The leg does not leave the cluster.
+    /// Another call, which has offered an internal dialog, or a route to an application. The leg
+    /// does not leave the cluster.
     OtherCall,
 }
 
@@ -146,6 +147,9 @@ impl<'a> Target<'a> {
         let peer = match self.chosen_by {
             ChosenBy::OtherCall => {
                 dial.flow = Some(Box::new(internal_dialog::flow(context.owner.node)));
+                if !internal_dialog::has_marker(&dial.target) {
+                    dial.routes = vec![internal_dialog::route()];
+                }
                 None
             }
             _ => router.peer_of(self.uri),

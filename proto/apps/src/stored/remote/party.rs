@@ -170,6 +170,10 @@ impl<'a> StoredParty<'a> {
             audible_until: extension.audible_until,
             is_dialled_by_number: extension.is_dialled_by_number,
             target_author: extension.target_author,
+            converted_digits: extension.converted_digits.into_owned(),
+            digit_repeats_until: extension.digit_repeats_until,
+            is_superseded: extension.is_superseded,
+            is_successor: extension.is_successor,
         }
     }
 }
@@ -230,6 +234,14 @@ pub(super) struct PartyExtension<'a> {
     is_dialled_by_number: bool,
     #[serde(skip_serializing_if = "is_default")]
     target_author: TargetAuthor,
+    #[serde(skip_serializing_if = "is_default")]
+    converted_digits: Cow<'a, str>,
+    #[serde(skip_serializing_if = "is_default")]
+    digit_repeats_until: Option<Ms>,
+    #[serde(skip_serializing_if = "is_default")]
+    is_superseded: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    is_successor: bool,
 }
 
 impl<'a> PartyExtension<'a> {
@@ -264,6 +276,10 @@ impl<'a> PartyExtension<'a> {
             audible_until: party.audible_until,
             is_dialled_by_number: party.is_dialled_by_number,
             target_author: party.target_author,
+            converted_digits: Cow::Borrowed(&party.converted_digits),
+            digit_repeats_until: party.digit_repeats_until,
+            is_superseded: party.is_superseded,
+            is_successor: party.is_successor,
         }
     }
 }

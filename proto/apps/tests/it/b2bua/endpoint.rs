@@ -41,6 +41,8 @@ pub(super) struct Endpoint {
     pub(super) contact: Option<String>,
     /// The status with which it rejects re-INVITEs.
     pub(super) rejects_offers: Option<u16>,
+    /// The status with which it rejects INFO.
+    pub(super) rejects_info: Option<u16>,
     /// The payload type in its SDP.
     pub(super) format: u8,
     /// The host that it sends media to, by Call-ID.
@@ -75,7 +77,7 @@ impl Endpoint {
 
     fn respond(&mut self, to: &Sent, status: u16) {
         let request = &to.message;
-        let has_sdp = *request.method() == Method::Invite || !request.body().is_empty();
+        let has_sdp = *request.method() == Method::Invite || !request.sdp().is_empty();
         let own_sdp = || sdp(self.host(), "").replace("AVP 0", &format!("AVP {}", self.format));
         let body = (matches!(status, 183 | 200) && has_sdp).then(own_sdp);
         let tag = if request.to_tag().is_none() {
@@ -106,6 +108,10 @@ impl Endpoint {
             && request.to_tag().is_some()
         {
             return self.respond(sent, status);
+        }
+        if *request.method() == Method::Info && self.dialogs.contains_key(call) {
+            self.requests.push(request.clone());
+            return self.respond(sent, self.rejects_info.unwrap_or(200));
         }
         if let Some(remote) = self
             .dialogs

@@ -8,6 +8,9 @@ mod hooks;
 mod joined_calls;
 mod office;
 mod rights;
+mod site;
+mod table;
+mod tones;
 
 use callring_proto::app::{EndedBy, Message, Method};
 use callring_proto::base::cdr::TransferKind;

@@ -1,10 +1,12 @@
 //! The default ring timeouts, and the targets that are skipped after ringing, survive a takeover.
 
 use callring_apps::B2bua;
-use callring_apps::routing::Plan;
+use callring_apps::routing::{EarlyMedia, Plan};
 use callring_proto::app::{Message, Method, Source};
 use callring_proto::base::flow::Transport;
-use callring_testkit::{ANSWER, CALLEE, CALLER, OFFER, OTHER, SECOND, World, request, response};
+use callring_testkit::{
+    ANSWER, B2buaFixture, CALLEE, CALLER, OFFER, OTHER, SECOND, World, request, response,
+};
 
 use super::registered;
 use crate::registrar_fixture::{REALM, with_registrar};
@@ -101,4 +103,27 @@ fn emergency_call_keeps_ringing_and_tries_every_target() {
     assert!(!call.world.advance(SECOND * 600).contains("CANCEL"));
     call.respond(1, 480, "");
     assert!(call.has_dialled_second_server());
+}
+
+#[test]
+fn route_withholds_early_media_until_the_answer() {
+    let mut shard = B2buaFixture::with(|_: &Message, _: Source<'_>| {
+        Ok(Plan {
+            early_media: EarlyMedia::Withhold,
+            ..Plan::to(&format!("sip:b@{CALLEE}"))
+        })
+    });
+    let invite = shard.dial("", OFFER);
+
+    assert_eq!(
+        shard.respond(CALLEE, &invite, 183, ANSWER),
+        "180 INVITE to caller"
+    );
+    assert!(shard.last_sent().body().is_empty());
+    shard.respond(CALLEE, &invite, 200, ANSWER);
+    let answer = shard.sent_to(CALLER).pop().unwrap();
+    assert_eq!(
+        (answer.status(), answer.sdp().is_empty()),
+        (Some(200), false)
+    );
 }

@@ -471,7 +471,6 @@ impl AppFixture {
     }
 
     /// Reports a digit of the caller as the engine would. `mark` tells it from the others.
-    #[allow(dead_code, reason = "the random stories in cluster-tests use it")]
     pub(super) fn press_rtp(&mut self, digit: char, mark: u64) -> String {
         self.media_event(&MediaEvent::Key(1, digit, mark))
     }

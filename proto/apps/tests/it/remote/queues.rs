@@ -1,5 +1,7 @@
 //! What calls need to form a queue: many signals, and shared records.
 
+use callring_proto::app::Method::{Cancel, Invite};
+use callring_testkit::CALLEE;
 use serde_json::{Value, json};
 
 use super::answered;
@@ -72,4 +74,20 @@ fn too_many_shared_commands_are_refused() {
             .to_string()
             .contains("do[16]: shared")
     );
+}
+
+#[test]
+fn cancelled_legs_do_not_keep_a_ring_group_from_dialling() {
+    let mut app = answered();
+    for round in 0..100 {
+        let dial = json!([{"dial": {"to": format!("sip:a@{CALLEE}"), "as": "agent"}}]);
+        assert!(app.command(dial).contains("INVITE to callee"), "{round}");
+        let invite = app.shard.last_request(CALLEE, &Invite);
+        app.shard.respond(CALLEE, &invite, 100, "");
+
+        app.command(json!([{"hangup": {}, "leg": "agent"}]));
+        app.shard.reply(CALLEE, &Cancel, 200, "");
+        app.shard.respond(CALLEE, &invite, 487, "");
+        app.expect_event("left leg=agent");
+    }
 }

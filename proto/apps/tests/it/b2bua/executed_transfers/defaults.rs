@@ -182,3 +182,25 @@ fn refer_and_3xx_are_passed_with_a_server_or_with_the_setting() {
         assert_eq!(office.status_of(&call), Some(302));
     }
 }
+
+#[test]
+fn route_selects_forwarded_calls_and_supplies_the_number_in_diversion() {
+    for (contact, from, diversion) in [
+        ("sip:0171@192.0.2.1", "ua0", "<sip:200@"),
+        ("sip:030@192.0.2.1", "+4930555200", "<sip:+4930555200@"),
+    ] {
+        let mut office = Office::new(Setup {
+            has_registrar: true,
+            has_trunk_identity: true,
+            ..Setup::default()
+        });
+        office.uas[DESK].rejects = Some(302);
+        office.uas[DESK].forwards_to = Some(contact);
+        office.dial(CARRIER, "200", "");
+
+        let invite = &office.uas[CARRIER].invites[0];
+        assert_eq!(invite.from().unwrap().uri.user, Some(from));
+        let sent = invite.header_named("Diversion").unwrap();
+        assert!(sent.starts_with(diversion), "{sent}");
+    }
+}

@@ -212,6 +212,40 @@ fn pickup_without_a_common_codec_leaves_the_call_ringing() {
     assert_eq!(office.connected(), Some([CARRIER, DESK]));
 }
 
+const KEY: &str = "MDEyMzQ1Njc4OTAxMjM0NTY3ODkwMTIzNDU2Nzg5";
+
+#[test]
+fn pickup_with_other_encryption_leaves_the_call_ringing() {
+    for (of_caller, of_picker) in [(None, Some(KEY)), (Some(KEY), None)] {
+        let mut office = Office::new(Setup::default());
+        office.uas[DESK].answer_delay = SECOND * 5;
+        office.srtp_key = of_caller;
+        let [_, desk] = office.connect(false);
+        office.srtp_key = of_picker;
+        let picked = office.pick_up(COLLEAGUE, &desk);
+        office.run(SECOND * 10);
+        assert_eq!(office.status_of(&picked), Some(488));
+        assert_eq!(office.connected(), Some([CARRIER, DESK]));
+    }
+}
+
+#[test]
+fn answer_to_a_pickup_has_a_key_of_its_own() {
+    let mut office = Office::new(Setup::default());
+    office.uas[DESK].answer_delay = SECOND * 5;
+    office.srtp_key = Some(KEY);
+    let [_, desk] = office.connect(false);
+    let picked = office.pick_up(COLLEAGUE, &desk);
+    office.run(SECOND);
+
+    let mut messages = office.world.sent.iter().map(|sent| &sent.message);
+    let answer = messages
+        .find(|message| message.call_id() == picked.call_id && message.status() == Some(200));
+    let answer = str::from_utf8(answer.unwrap().sdp()).unwrap();
+    let (_, key) = answer.trim_end().split_once("inline:").unwrap();
+    assert!(key.len() == KEY.len() && key != KEY, "{answer}");
+}
+
 #[test]
 fn joined_consultation_is_listed_as_confirmed() {
     let mut office = Office::new(Setup::default());

@@ -21,6 +21,7 @@ use callring_testkit::{
 
 use super::application;
 use super::hooks::Metered;
+use super::site::{self, Site};
 use crate::b2bua::endpoint::Endpoint;
 use crate::b2bua::peers::route_to;
 use crate::b2bua::relayed::{execute, host, sdp};
@@ -57,6 +58,10 @@ pub(super) struct Setup {
     pub(super) max_duration: Option<Duration>,
     /// If set, a webhook application with these patterns serves the calls.
     pub(super) dial_to: Option<&'static [&'static str]>,
+    /// Whether routes also lead to the applications of [`site`]. `dial_to` then applies to those.
+    pub(super) has_applications: bool,
+    /// Whether the routes of [`site::trunk_routes`] precede the others.
+    pub(super) has_trunk_identity: bool,
 }
 
 impl Setup {
@@ -69,6 +74,15 @@ impl Setup {
             if self.passing_routes.contains(&ua) {
                 route.transfers = Transfers::Pass;
             }
+        }
+
+        if self.has_trunk_identity {
+            table
+                .routes
+                .splice(..0, site::trunk_routes(&table.routes[CARRIER]));
+        }
+        if self.has_applications {
+            table.routes.extend(site::routes());
         }
 
         let transferring = self.transferring.unwrap_or(&["phones", "guests"]);
@@ -126,6 +140,7 @@ impl Setup {
         }
         let plan = self.dial_plan(table);
         let mut apps = match self.dial_to {
+            dial_to if self.has_applications => site::apps(plan, dial_to, self.relays),
             Some(dial_to) => application::new(plan, dial_to, self.relays),
             None if self.relays => {
                 let app = B2bua::new(plan);
@@ -166,6 +181,7 @@ pub(super) struct Office {
     pub(super) world: World,
     pub(super) uas: [Endpoint; 4],
     pub(super) engines: MediaEngines,
+    pub(super) site: Site,
     pub(super) cdrs: Vec<RevisedCdr>,
     /// The node to which the UAs send their requests while they reach it.
     pub(super) ingress: usize,
@@ -173,6 +189,8 @@ pub(super) struct Office {
     pub(super) unplugged: Option<usize>,
     /// The payload types that the UAs offer in their calls.
     pub(super) formats: &'static str,
+    /// The SDES key with which the UAs offer SRTP in their calls.
+    pub(super) srtp_key: Option<&'static str>,
     /// The address to which the UA of each dialog sends its audio, by Call-ID.
     media: BTreeMap<String, MediaAddress>,
     setup: Setup,
@@ -197,10 +215,12 @@ impl Office {
             world,
             uas: ADDRESSES.map(Endpoint::new),
             engines: MediaEngines::default(),
+            site: Site::default(),
             cdrs: Vec::new(),
             ingress: 0,
             unplugged: None,
             formats: "0",
+            srtp_key: None,
             media: BTreeMap::new(),
             setup,
             cseq: 1,
@@ -287,12 +307,13 @@ impl Office {
         let invite = invite.uri(&uri).to(&format!("<{uri}>"));
         let is_user = self.setup.has_registrar && ua != CARRIER;
         let domain = if is_user { REALM } else { own };
-        self.transmit(
-            ua,
-            &invite
-                .from(&format!("<sip:ua{ua}@{domain}>"))
-                .sdp(&sdp(own, "").replace("AVP 0", &format!("AVP {}", self.formats))),
-        );
+        let mut offer = sdp(own, "").replace("AVP 0", &format!("AVP {}", self.formats));
+        if let Some(key) = self.srtp_key {
+            offer = offer.replace("/AVP", "/SAVP");
+            offer += &format!("a=crypto:1 AES_CM_128_HMAC_SHA1_80 inline:{key}\r\n");
+        }
+        let invite = invite.from(&format!("<sip:ua{ua}@{domain}>"));
+        self.transmit(ua, &invite.sdp(&offer));
         let invite = None;
         Dialog {
             ua,
@@ -340,7 +361,11 @@ impl Office {
                 .sent_by(address)
                 .to_tag(self.world.tag_of(id)),
         };
-        self.transmit(dialog.ua, &request.headers(extra).sdp(body));
+        let request = match method {
+            "INFO" => request.headers(extra).body(body),
+            _ => request.headers(extra).sdp(body),
+        };
+        self.transmit(dialog.ua, &request);
         if method == "BYE" {
             self.uas[dialog.ua].dialogs.remove(id);
         }
@@ -418,9 +443,8 @@ impl Office {
         let calls = Vec::from_iter(self.engines.calls());
         for (address, ua) in [(one_to, other), (other_to, one)] {
             let host = self.uas[ua].host();
-            assert_eq!(
-                address.host != host,
-                self.setup.relays,
+            assert!(
+                self.setup.has_applications || (address.host != host) == self.setup.relays,
                 "{address:?} {:#?}",
                 self.history()
             );
@@ -439,6 +463,10 @@ impl Office {
             let others = Vec::from_iter(calls.iter().copied().filter(|other| other != call));
             match self.engines.path(*call, address) {
                 Some(AudioPath::Endpoint(next)) => self.leads_to(&next, host, &others),
+                Some(AudioPath::Stream(token)) => {
+                    let mut listeners = self.site.listeners(token, &self.engines).into_iter();
+                    listeners.any(|next| self.leads_to(&next, host, &others))
+                }
                 _ => false,
             }
         };
@@ -507,12 +535,17 @@ impl Office {
                 let cdrs: Vec<RevisedCdr> = serde_json::from_slice(&task.1.task.payload).unwrap();
                 self.cdrs.extend(cdrs);
                 Ok(serde_json::to_vec(&CdrReceipt::default()).unwrap().into())
+            } else if self.setup.has_applications {
+                Ok(self.site.execute(&mut self.engines, &task.1).into())
             } else if self.setup.dial_to.is_some() {
                 Ok(application::execute(&mut self.engines, &task.1).into())
             } else {
                 execute(&mut self.engines, &task.1)
             };
             self.world.task_done(&task, outcome);
+        }
+        for (call, signal) in self.site.take_signals() {
+            self.world.signal_call(live[0], call, &signal);
         }
         let is_idle = self.delivered == self.world.sent.len() && self.world.tasks.is_empty();
         let next = self.world.next_event().filter(|_| is_idle);

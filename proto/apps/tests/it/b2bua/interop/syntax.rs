@@ -184,3 +184,38 @@ fn name_of_a_registered_user_is_escaped_in_to() {
     shard.receive(CALLEE, register(2, &credentials));
     assert_eq!(shard.dial("", OFFER).header_named("To"), Some(to));
 }
+
+#[test]
+fn sdp_without_a_type_or_with_a_short_length_reaches_the_other_party() {
+    let damages: [fn(&str, usize) -> String; 3] = [
+        |text, _| text.replace("Content-Type: application/sdp\r\n", ""),
+        |text, length| text.replace(&format!("Length: {length}"), "Length: 0"),
+        |text, length| text.replace(&format!("Length: {length}"), "Length: 20"),
+    ];
+    for damage in damages {
+        let mut shard = B2buaFixture::new();
+        let intact = shard.request("INVITE", 1, "").sdp(OFFER).bytes();
+        let damaged = damage(&String::from_utf8_lossy(&intact), OFFER.len());
+        assert_ne!(damaged.as_bytes(), &intact[..]);
+        shard.receive(CALLER, damaged.into());
+        let invite = shard.last_request(CALLEE, &Method::Invite);
+        assert_eq!(invite.sdp(), OFFER.as_bytes());
+
+        let extra = format!("To-tag: b\nContact: <sip:desk@{CALLEE}>");
+        let ok = response(&invite, 200, &extra, ANSWER);
+        let damaged = damage(&String::from_utf8_lossy(&ok), ANSWER.len());
+        shard.receive(CALLEE, damaged.into());
+        assert_eq!(shard.last_sent().sdp(), ANSWER.as_bytes());
+    }
+}
+
+#[test]
+fn request_whose_head_has_no_carriage_returns_is_served() {
+    let mut shard = B2buaFixture::new();
+    let invite = shard.request("INVITE", 1, "").sdp(OFFER).to_string();
+    let (head, body) = invite.split_once("\r\n\r\n").unwrap();
+    let sloppy = format!("{}\n\n{body}", head.replace('\r', ""));
+    shard.receive(CALLER, sloppy.into());
+    let sent = shard.last_request(CALLEE, &Method::Invite);
+    assert_eq!(sent.sdp(), OFFER.as_bytes());
+}
