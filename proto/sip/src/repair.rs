@@ -1,9 +1,9 @@
 //! Rewrites a malformed message whose meaning is clear into a well-formed one (SIP.md S10).
 //!
-//! A request can be rejected with 400, so only its line ends and repeated identical fields are
-//! repaired. A response cannot be rejected, and a dropped 2xx leaves the callee without an ACK. The
-//! result has new bytes, so that replicated call state and other cluster members see only
-//! well-formed messages.
+//! A request can be rejected with 400, so only its line ends, display names and repeated identical
+//! fields are repaired. A response cannot be rejected, and a dropped 2xx leaves the callee without
+//! an ACK. The result has new bytes, so that replicated call state and other cluster members see
+//! only well-formed messages.
 
 use std::borrow::Cow;
 
@@ -28,6 +28,8 @@ pub fn repair(bytes: &Bytes) -> Option<Message> {
     let repaired = if text.starts_with(b"SIP/2.0 ") {
         repair_response(text)?
     } else if let Some(request) = with_carriage_returns(text) {
+        request
+    } else if let Some(request) = with_quoted_names(text) {
         request
     } else {
         without_repeated_fields(&Message::parse_with_repeated_fields(bytes.clone())?)?
@@ -88,6 +90,35 @@ fn with_carriage_returns(bytes: &[u8]) -> Option<Vec<u8>> {
     let original = bytes.get(..bytes.len().checked_sub(body.len())?)?;
     let is_plain = original.ends_with(b"\n\n") && !original.contains(&b'\r');
     is_plain.then(|| [head.replace('\n', "\r\n").as_bytes(), b"\r\n\r\n", body].concat())
+}
+
+/// Rewrites a request whose From or To has a display name that is not quoted correctly.
+fn with_quoted_names(bytes: &[u8]) -> Option<Vec<u8>> {
+    let head_length = bytes.windows(4).position(|end| end == b"\r\n\r\n")?;
+    let (head, rest) = bytes.split_at_checked(head_length)?;
+    let head = std::str::from_utf8(head).ok()?;
+
+    let repair_line = |line: &str| {
+        let (name, value) = scan::cut(line, b':')?;
+        let field = HeaderName::from_bytes(name.trim_end().as_bytes());
+        let is_address = matches!(field, HeaderName::From | HeaderName::To);
+        is_address.then(|| Some(format!("{name}: {}", quote_display_name(value)?)))?
+    };
+    let lines = head.split("\r\n");
+    let lines = lines.map(|line| repair_line(line).map_or(Cow::from(line), Cow::from));
+    let repaired = Vec::from_iter(lines).join("\r\n");
+    (repaired != head).then(|| [repaired.as_bytes(), rest].concat())
+}
+
+/// Quotes the display name of a malformed address. Returns `None` if that text may be more than a
+/// name: another URI, a parameter, or a quoted string that goes on.
+fn quote_display_name(value: &str) -> Option<String> {
+    let (name, address) = scan::cut_before(value, b'<');
+    let is_only_name = !name.contains([':', '=', '>', '\\', '\r', '\n'])
+        && name.matches('"').count().is_multiple_of(2);
+    let needs_quotes = NameAddr::parse(value).is_err() && !address.is_empty();
+    (is_only_name && needs_quotes)
+        .then(|| format!("\"{}\" {address}", name.replace('"', "").trim()))
 }
 
 /// Rewrites a request with one copy of each single-valued field. Returns `None` if the copies of a

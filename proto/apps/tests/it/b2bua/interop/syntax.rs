@@ -219,3 +219,18 @@ fn request_whose_head_has_no_carriage_returns_is_served() {
     let sent = shard.last_request(CALLEE, &Method::Invite);
     assert_eq!(sent.sdp(), OFFER.as_bytes());
 }
+
+#[test]
+fn display_name_with_wrong_quotes_is_repaired() {
+    for name in ["Doe, Jane", "\"\"Doe, Jane\"\""] {
+        let mut shard = B2buaFixture::new();
+        let invite = shard.request("INVITE", 1, "").sdp(OFFER).to_string();
+        let (before, from) = invite.split_once("From: ").unwrap();
+        let address = &from[from.find('<').unwrap()..];
+        shard.receive(CALLER, format!("{before}From: {name} {address}").into());
+
+        let sent = shard.last_request(CALLEE, &Method::Invite);
+        let from = sent.header_named("From").unwrap();
+        assert!(from.starts_with("\"Doe, Jane\" <"), "{from}");
+    }
+}
