@@ -38,7 +38,7 @@ use crate::routing::dialler::resolve_local;
 use crate::routing::dialler::rights::{ChosenBy, Priority, Target};
 use crate::routing::dialog_id::USER_TO_USER;
 use crate::routing::dialog_lookup::FoundDialog;
-use crate::routing::identity::{Party, Trust};
+use crate::routing::identity::{IdentityFilter, Party, Trust};
 use crate::routing::route_webhook::RouteResponse;
 use crate::routing::{EarlyMedia, FailoverPolicy, Plan, Router, peers, route_webhook};
 
@@ -274,7 +274,11 @@ fn dial_internal(
     let policy = &call.state.header_policy;
     let mut fields = policy.passed(invite);
     if internal.is_application() {
-        fields = policy.with_added(fields, invite);
+        let filter = IdentityFilter {
+            from: call.state.parties.caller,
+            to: Party::new(Trust::Trusted),
+        };
+        fields = policy.with_added(filter.filter_fields(fields), invite);
         fields.retain(|(name, _)| !is_internal_field(name));
         dial.max_forwards = invite.max_forwards().unwrap_or(70).saturating_sub(1);
     } else {

@@ -147,8 +147,12 @@ impl LegSetup<'_> {
             max_forwards: invite.max_forwards().unwrap_or(70).saturating_sub(1),
         });
 
-        // RFC 3325: the application does not receive untrusted identity assertions.
-        let filter = origin.filter_towards(Trust::Trusted);
+        // RFC 3325: the application does not receive untrusted identity assertions. A call that
+        // transfers its party here has removed them already.
+        let mut fields = HeaderPolicy::default().passed(invite);
+        if !is_transferred {
+            fields = origin.filter_towards(Trust::Trusted).filter_fields(fields);
+        }
         let from_name = invite.header_named("From").and_then(display_name);
         let event = AppEvent::Incoming {
             from,
@@ -158,7 +162,7 @@ impl LegSetup<'_> {
             call_id,
             peer,
             user: source.user,
-            headers: headers_by_name(filter.filter_fields(HeaderPolicy::default().passed(invite))),
+            headers: headers_by_name(fields),
         };
         self.legs.queue_event(PartyId::FIRST, &event);
     }

@@ -266,6 +266,18 @@ fn phone_forwards_a_call_to_an_application() {
 }
 
 #[test]
+fn forwarded_call_brings_no_identity_from_an_untrusted_peer() {
+    let mut office = Office::new(site_setup());
+    office.uas[DESK].rejects = Some(302);
+    office.uas[DESK].forwards_to = Some("sip:700@192.0.2.1");
+    office.dial(CARRIER, "200", "Remote-Party-ID: <sip:boss@example.com>\n");
+
+    let headers = office.site.events[0]["headers"].as_object().unwrap();
+    assert!(headers.contains_key("diversion"), "{headers:?}");
+    assert!(!headers.contains_key("remote-party-id"), "{headers:?}");
+}
+
+#[test]
 fn phone_that_an_application_rings_is_picked_up() {
     for origin in [BRIDGE, TWIML_DIAL, AGENT_ROOM] {
         let mut office = Office::new(site_setup());
