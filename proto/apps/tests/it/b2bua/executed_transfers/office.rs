@@ -411,12 +411,19 @@ impl Office {
         own.find_map(|message| message.status().filter(|status| *status >= 200))
     }
 
-    /// Returns the status codes in the NOTIFYs that a UA has received.
+    /// Returns the status codes in the NOTIFYs that a UA has received. It ignores one that a later
+    /// one of its dialog has overtaken (RFC 3261 12.2.2).
     pub(super) fn notified(&self, ua: usize) -> Vec<u16> {
+        let mut latest = BTreeMap::new();
+        let mut is_in_order = |notify: &Message| {
+            let latest = latest.entry(notify.call_id().to_owned()).or_default();
+            *latest = notify.cseq_number().max(*latest);
+            *latest == notify.cseq_number()
+        };
         let notifies = self.uas[ua]
             .requests
             .iter()
-            .filter(|message| *message.method() == Method::Notify);
+            .filter(|message| *message.method() == Method::Notify && is_in_order(message));
         let status = |notify: &Message| {
             str::from_utf8(&notify.body()[8..11])
                 .unwrap()
