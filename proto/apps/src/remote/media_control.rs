@@ -62,14 +62,20 @@ fn sends_converted_digit(party: &Party) -> bool {
 }
 
 /// Returns the step that hides or reveals the party's digits, or starts its next prompt or digit.
-fn next_line_step(actual: &mut EngineState, party: &mut Party) -> NextStep {
+fn next_line_step(actual: &mut EngineState, party: &mut Party, is_recorded: bool) -> NextStep {
     let line = party.line;
     let has_early_answer = party.early_answer.is_some() && actual.lines.contains(&line);
     if !party.is_up() && !has_early_answer {
         return None;
     }
 
-    if let Some(step) = actual.hide_digits(line, party.blocks_digits()) {
+    // A recording lacks the audio of a line whose digits are hidden, so only a secret hides them.
+    let hides = if is_recorded {
+        party.hides_digits()
+    } else {
+        party.blocks_digits()
+    };
+    if let Some(step) = actual.hide_digits(line, hides) {
         return Some(step);
     }
 
@@ -462,8 +468,9 @@ impl MediaControl<'_> {
             return Some(step);
         }
 
+        let is_recorded = !self.legs.recordings.is_empty();
         for party in self.legs.parties.iter_mut() {
-            if let Some(step) = next_line_step(actual, party) {
+            if let Some(step) = next_line_step(actual, party, is_recorded) {
                 return Some(step);
             }
         }

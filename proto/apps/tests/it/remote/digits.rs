@@ -55,3 +55,14 @@ fn end_of_a_collected_digit_is_kept_from_a_callee_that_answers_at_once() {
     app.pass(1);
     assert_eq!(app.steps(), "Hide(1, false)");
 }
+
+#[test]
+fn collected_digit_costs_a_recording_no_audio() {
+    let commands = json!([{"record": {}}, {"collect": {"max": 1}}]);
+    let mut app = AppFixture::up(settings(true), commands);
+    app.press_rtp('1', 1);
+    bridge(&mut app, "digits digits=1", "", ANSWER);
+    let steps = app.steps();
+    assert!(steps.contains("Join(1, 3)"), "{steps}");
+    assert!(!steps.contains("Hide"), "{steps}");
+}
