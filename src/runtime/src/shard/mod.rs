@@ -411,6 +411,8 @@ impl<M: ShardMachine> ShardLoop<M> {
         self.sockets = sockets
             .map(SipSocket::move_here)
             .collect::<io::Result<_>>()?;
+        // The sockets seem empty until this runtime has polled them, which would hide an overload.
+        tokio::task::yield_now().await;
         // Before a move, `wait` has already taken the inputs for a turn.
         self.turn();
 
