@@ -14,8 +14,8 @@ use crate::g711::{PCMA, PCMU, from_alaw, from_ulaw, to_alaw, to_ulaw};
 use crate::rtp::Packet;
 use crate::{FRAME_BYTES, FRAME_MS, FRAME_SAMPLES, INBOUND, OUTBOUND, SAMPLES_PER_MS, Samples};
 
-/// A source whose timestamps deviate this many ms from the arrival times is anchored again. Frames
-/// are held back for as long, so that late packets still count.
+/// No packet is placed further than this many ms from its arrival. Frames are held back for as
+/// long, so that late packets still count.
 const DRIFT_MAX_MS: u64 = 1_000;
 /// Replaces [`DRIFT_MAX_MS`] for a late prompt, whose timestamps need not advance between one
 /// prompt and the next.
@@ -28,6 +28,8 @@ const SOURCES_MAX: usize = 64;
 /// The bits of a stored frame's first byte. The lowest two say which tracks have audio.
 const HAS_TRACK: [u8; 2] = [1, 2];
 const IS_ALAW: u8 = 4;
+/// The member may have missed packets of this slot, because it was starting or stopping.
+const IS_PARTIAL: u8 = 8;
 
 /// One slot of a recording as it is stored: a byte of flags, and a frame of G.711 for each track.
 /// A slot of which a member has received nothing is all zeros, as is a hole in a file.
@@ -58,6 +60,22 @@ impl StoredFrame<'_> {
     #[must_use]
     pub const fn is_missing(self) -> bool {
         self.0[0] == 0
+    }
+
+    /// Returns whether no other member can have more of this slot.
+    #[must_use]
+    pub const fn is_complete(self) -> bool {
+        !self.is_missing() && self.0[0] & IS_PARTIAL == 0
+    }
+
+    /// Returns whether it has more of its slot than another member's frame.
+    #[must_use]
+    pub fn is_better_than(self, other: Self) -> bool {
+        let rank = |frame: Self| {
+            let tracks = HAS_TRACK.iter().filter(|flag| frame.0[0] & **flag != 0);
+            (frame.is_complete(), tracks.count())
+        };
+        rank(self) > rank(other)
     }
 
     /// Returns the samples of the inbound and of the outbound track.
@@ -105,6 +123,43 @@ pub struct Anchor {
     position: u64,
 }
 
+impl Anchor {
+    /// Returns the position of a packet of this stream, unless its timestamp is far from its arrival.
+    ///
+    /// A packet that deviates too much is moved only as far as the limit, and from twice the limit
+    /// on gradually to its arrival. Members have slightly different arrival times, so a jump at a
+    /// threshold would move the audio in only one copy, and joining the copies would lose some.
+    fn position_of(&self, packet: &Packet<'_>, arrival_ms: &Range<u64>) -> Option<u64> {
+        let tolerate = |deviation: u64, limit_ms: u64| {
+            let limit = limit_ms * SAMPLES_PER_MS;
+            Some(
+                deviation
+                    .min(limit)
+                    .min((3 * limit).checked_sub(deviation)?),
+            )
+        };
+        let lateness_max = match self.kind {
+            SourceKind::Prompt => PROMPT_DRIFT_MAX_MS,
+            SourceKind::Inbound | SourceKind::Outbound => DRIFT_MAX_MS,
+        };
+
+        let position = self.by_timestamp(packet)?;
+        let [earliest, latest] = [arrival_ms.start, arrival_ms.end].map(|ms| ms * SAMPLES_PER_MS);
+        Some(if position < earliest {
+            earliest - tolerate(earliest - position, lateness_max)?
+        } else if position > latest {
+            latest + tolerate(position - latest, DRIFT_MAX_MS)?
+        } else {
+            position
+        })
+    }
+
+    fn by_timestamp(&self, packet: &Packet<'_>) -> Option<u64> {
+        let advance = packet.timestamp.wrapping_sub(self.timestamp) as i32;
+        self.position.checked_add_signed(advance.into())
+    }
+}
+
 /// A slot that later packets may still change.
 #[derive(Clone)]
 struct OpenFrame {
@@ -118,9 +173,10 @@ impl OpenFrame {
         tracks: [[0; FRAME_SAMPLES]; 2],
     };
 
-    fn store(&self, stored: &mut Vec<u8>) {
+    fn store(&self, is_partial: bool, stored: &mut Vec<u8>) {
         let end = stored.len() + StoredFrame::BYTES;
-        stored.push(self.flags);
+        let is_partial = is_partial && self.flags != 0;
+        stored.push(self.flags | if is_partial { IS_PARTIAL } else { 0 });
         for (samples, has_track) in self.tracks.iter().zip(HAS_TRACK) {
             match (self.flags & has_track, self.flags & IS_ALAW) {
                 (0, _) => stored.extend([0; FRAME_BYTES]),
@@ -147,6 +203,8 @@ pub struct RecordingBuffer {
     /// The slot of the first of `frames`. Earlier slots have been taken.
     first_slot: u64,
     frames: VecDeque<OpenFrame>,
+    /// The packets of earlier slots may have been sent before this member received any.
+    first_complete_slot: u64,
     last_sound_ms: u64,
 }
 
@@ -164,6 +222,7 @@ impl RecordingBuffer {
             anchors: inherited.collect(),
             first_slot: start_ms / FRAME_MS,
             frames: VecDeque::new(),
+            first_complete_slot: (start_ms + DRIFT_MAX_MS) / FRAME_MS,
             last_sound_ms: start_ms,
         }
     }
@@ -202,26 +261,17 @@ impl RecordingBuffer {
         packet: &Packet<'_>,
         arrival_ms: &Range<u64>,
     ) -> u64 {
-        let lateness_max = match kind {
-            SourceKind::Prompt => PROMPT_DRIFT_MAX_MS,
-            SourceKind::Inbound | SourceKind::Outbound => DRIFT_MAX_MS,
-        };
-        let earliest = arrival_ms.start.saturating_sub(lateness_max) * SAMPLES_PER_MS;
-        let latest = (arrival_ms.end + DRIFT_MAX_MS) * SAMPLES_PER_MS;
-
         let position_by = |anchor: &Anchor| {
-            let advance = packet.timestamp.wrapping_sub(anchor.timestamp) as i32;
-            let position = anchor.position.checked_add_signed(advance.into())?;
             let is_same_stream = anchor.kind == kind && anchor.ssrc == packet.ssrc;
-            (is_same_stream && (earliest..=latest).contains(&position)).then_some(position)
+            is_same_stream.then(|| anchor.position_of(packet, arrival_ms))?
         };
 
         let mut anchors = self.anchors.iter();
         let known = anchors.position(|anchor| anchor.source == Some(source));
-        let continued = match known {
-            Some(index) => match position_by(&self.anchors[index]) {
-                Some(position) => return position,
-                None => None,
+        let continued = match known.map(|index| &self.anchors[index]) {
+            Some(anchor) => match position_by(anchor) {
+                Some(position) if anchor.by_timestamp(packet) == Some(position) => return position,
+                moved => moved,
             },
             // The stream may have arrived from another address so far, or at another member.
             None => self.anchors.iter().rev().find_map(position_by),
@@ -301,19 +351,19 @@ impl RecordingBuffer {
     /// stored form.
     pub fn take_complete(&mut self, now_ms: u64) -> Vec<u8> {
         let end = now_ms.saturating_sub(DRIFT_MAX_MS) / FRAME_MS;
-        self.take_until(end.max(self.first_slot))
+        self.take_until(end.max(self.first_slot), self.first_complete_slot)
     }
 
-    /// Removes all frames, and returns them in their stored form.
+    /// Removes all frames, and returns them in their stored form. None of them is complete.
     pub fn take_all(&mut self) -> Vec<u8> {
-        self.take_until(self.first_slot + self.frames.len() as u64)
+        self.take_until(self.first_slot + self.frames.len() as u64, u64::MAX)
     }
 
-    fn take_until(&mut self, end: u64) -> Vec<u8> {
+    fn take_until(&mut self, end: u64, first_complete_slot: u64) -> Vec<u8> {
         let count = self.frames.len().min((end - self.first_slot) as usize);
         let mut stored = Vec::with_capacity(count * StoredFrame::BYTES);
-        for frame in self.frames.drain(..count) {
-            frame.store(&mut stored);
+        for (slot, frame) in (self.first_slot..).zip(self.frames.drain(..count)) {
+            frame.store(slot < first_complete_slot, &mut stored);
         }
         self.first_slot = end;
         stored
@@ -371,10 +421,11 @@ mod tests {
         let mut buffer = RecordingBuffer::new(0, &[]);
         buffer.on_paused(40);
         add(&mut buffer, SourceKind::Prompt, 0, 40..60);
-        add(&mut buffer, SourceKind::Prompt, 1, 200..220);
-        assert_eq!(buffer.silence_ms(220), 180);
-        buffer.extend_to(260);
-        assert_eq!(describe(&buffer.take_all()), "??o???????o??");
+        add(&mut buffer, SourceKind::Prompt, 1, 400..420);
+        assert_eq!(buffer.silence_ms(420), 380);
+        buffer.extend_to(460);
+        let expected = format!("??o{}o??", "?".repeat(17));
+        assert_eq!(describe(&buffer.take_all()), expected);
     }
 
     #[test]
@@ -384,6 +435,53 @@ mod tests {
         let mut second = RecordingBuffer::new(100, first.anchors());
         add(&mut second, SourceKind::Inbound, 8, 100..120);
         assert_eq!(describe(&second.take_all()), "???i");
+    }
+
+    #[test]
+    fn members_agree_on_a_sender_whose_timestamps_fall_behind() {
+        for stall_ms in (0..4_000).step_by(20) {
+            let [first, second] = [0, 20].map(|delay_ms| {
+                let mut buffer = RecordingBuffer::new(0, &[]);
+                add(&mut buffer, SourceKind::Inbound, 0, 0..20);
+                let at = 20 + stall_ms + delay_ms;
+                add(&mut buffer, SourceKind::Inbound, 1, at..at + 20);
+                describe(&buffer.take_all()).len()
+            });
+            assert!(first.abs_diff(second) <= 2, "{stall_ms}: {first}, {second}");
+        }
+    }
+
+    #[test]
+    fn burst_after_a_stall_of_the_network_does_not_overlap() {
+        let mut buffer = RecordingBuffer::new(0, &[]);
+        add(&mut buffer, SourceKind::Inbound, 0, 0..20);
+        for frame in 1..75 {
+            add(&mut buffer, SourceKind::Inbound, frame, 1_500..1_520);
+        }
+        assert_eq!(
+            describe(&buffer.take_all()).replace('?', ""),
+            "i".repeat(75)
+        );
+    }
+
+    #[test]
+    fn frames_at_the_start_and_the_end_of_a_copy_yield_to_another_copy() {
+        let record = |start_ms| {
+            let mut buffer = RecordingBuffer::new(start_ms, &[]);
+            add(&mut buffer, SourceKind::Inbound, 0, 2_000..2_020);
+            buffer
+        };
+        let copies = [
+            record(0).take_complete(4_000),
+            record(2_000).take_complete(4_000),
+            record(0).take_all(),
+        ];
+        let [whole, starting, stopping] =
+            [0, 1, 2].map(|index| StoredFrame(copies[index].last_chunk().unwrap()));
+        for partial in [starting, stopping] {
+            assert!(whole.is_better_than(partial) && !partial.is_better_than(whole));
+            assert!(partial.is_better_than(StoredFrame(&[0; StoredFrame::BYTES])));
+        }
     }
 
     #[test]

@@ -271,7 +271,7 @@ impl Copies {
         Some(span.start..span.end.min(span.start + RECORDING_MAX_MS / FRAME_MS))
     }
 
-    /// Returns the stored frames of a key, each from the first copy that has it.
+    /// Returns the stored frames of a key, each from the first copy that has all of it.
     async fn read(
         &self,
         key: &str,
@@ -280,7 +280,7 @@ impl Copies {
         let mut frames = vec![[0; StoredFrame::BYTES]; (slots.end - slots.start) as usize];
         for copy in &self.keys[key].copies {
             let mut lacking = slots.clone().zip(&frames).filter_map(|(slot, frame)| {
-                (StoredFrame(frame).is_missing() && copy.slots.contains(&slot)).then_some(slot)
+                (!StoredFrame(frame).is_complete() && copy.slots.contains(&slot)).then_some(slot)
             });
             let Some(first) = lacking.next() else {
                 continue;
@@ -296,7 +296,7 @@ impl Copies {
             };
             let from_first = &mut frames[(first - slots.start) as usize..];
             for (frame, other) in from_first.iter_mut().zip(read.as_chunks().0) {
-                if StoredFrame(frame).is_missing() {
+                if StoredFrame(other).is_better_than(StoredFrame(frame)) {
                     *frame = *other;
                 }
             }

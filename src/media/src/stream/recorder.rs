@@ -60,6 +60,8 @@ pub(crate) struct RecorderUpdate {
     pub(crate) recordings: Vec<(SpooledRecording, Vec<RecordedSource>)>,
     /// For a new recorder: what the call's other recorder has reported.
     pub(crate) progress: Vec<RecordingProgress>,
+    /// How many ms ago that was reported, or else the recordings had their lengths.
+    pub(crate) age_ms: u64,
     /// Whether no other member records the call.
     pub(crate) is_alone: bool,
 }
@@ -247,7 +249,10 @@ impl Recorder {
             // What this member has recorded earlier is never overwritten.
             let stored_ms = spool.end_of(&call_key(self.call, number)) * FRAME_MS;
             let other = update.progress.iter().find(|other| other.number == number);
-            let length_ms = other.map_or(wanted.length_ms, |other| other.length_ms);
+            let mut length_ms = other.map_or(wanted.length_ms, |other| other.length_ms);
+            if wanted.activity != RecordingActivity::Skipping {
+                length_ms += update.age_ms;
+            }
             let length_ms = length_ms.max(stored_ms);
             let buffer = RecordingBuffer::new(length_ms, other.map_or(&[], |other| &other.anchors));
             // This creates the copy, so a disk that cannot take it fails at once.

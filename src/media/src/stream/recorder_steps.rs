@@ -11,6 +11,7 @@ use callring_apps::media_commands::{RECORDER_LINE, SpooledRecording};
 use callring_proto::base::ids::{CallId, NodeId};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use super::Streams;
 use super::client::{StreamHandle, StreamOwner, request};
@@ -83,7 +84,13 @@ pub(crate) struct RecorderSteps<'a> {
     sent: Option<Vec<Vec<RecordedSource>>>,
     /// What a recorder has reported in this step, for one that is about to be opened.
     progress: Vec<RecordingProgress>,
+    /// When it has reported that, or else when the step began. The step may since have waited for a
+    /// member that has failed.
+    reported_at: Instant,
 }
+
+/// A recorder's response, and the time of its arrival.
+type Report = (RecorderStatus, Instant);
 
 impl<'a> RecorderSteps<'a> {
     /// `table` has the lines before the step.
@@ -102,6 +109,7 @@ impl<'a> RecorderSteps<'a> {
             version,
             sent: Some(stored.sources(table)),
             progress: Vec::new(),
+            reported_at: Instant::now(),
             stored,
         }
     }
@@ -119,7 +127,7 @@ impl<'a> RecorderSteps<'a> {
         host: NodeId,
         existing: Option<StoredRecorder>,
         table: &LineTable,
-    ) -> Result<RecorderStatus, String> {
+    ) -> Result<Report, String> {
         let with_sources = |recording: &SpooledRecording| {
             let sources = existing.map(|to| recorder_taps::sources(table, recording, to.address));
             (*recording, sources.unwrap_or_default())
@@ -132,18 +140,19 @@ impl<'a> RecorderSteps<'a> {
             engine: self.stored.engine.ok_or("the call has no audio")?,
             recordings: self.stored.recordings.iter().map(with_sources).collect(),
             progress: self.progress.clone(),
+            age_ms: self.reported_at.elapsed().as_millis() as u64,
             is_alone: self.stored.recorders.len() < COPIES,
         };
 
         match request(self.hosts, host, &HostRequest::Record(Box::new(update))).await {
-            Some(HostReply::Recorder(status)) => Ok(status),
+            Some(HostReply::Recorder(status)) => Ok((status, Instant::now())),
             Some(HostReply::Refused(reason)) => Err(reason),
             _ => Err("no member responds".to_owned()),
         }
     }
 
     /// Updates all recorders at once, so that one that has failed does not delay another.
-    async fn send_to_all(&self, table: &LineTable) -> Vec<(StreamHandle, Option<RecorderStatus>)> {
+    async fn send_to_all(&self, table: &LineTable) -> Vec<(StreamHandle, Option<Report>)> {
         let send = async |recorder: StoredRecorder| {
             let status = self.send(recorder.handle.host, Some(recorder), table).await;
             (recorder.handle, status.ok())
@@ -152,7 +161,7 @@ impl<'a> RecorderSteps<'a> {
     }
 
     /// Adds a recorder that has responded. Further ones continue where it is.
-    fn keep(&mut self, host: NodeId, status: RecorderStatus) {
+    fn keep(&mut self, host: NodeId, (status, at): Report) {
         let handle = StreamHandle {
             host,
             token: status.token,
@@ -165,6 +174,7 @@ impl<'a> RecorderSteps<'a> {
             handle.monitor(self.hosts, self.owner());
         }
         self.progress = status.recordings;
+        self.reported_at = at;
     }
 
     /// Makes [`COPIES`] members record these recordings, or as many as can. The taps of the new
@@ -231,7 +241,7 @@ impl<'a> RecorderSteps<'a> {
         for (handle, status) in self.send_to_all(table).await {
             handle.monitor(self.hosts, self.owner());
             match status {
-                Some(status) => progress.extend(status.recordings),
+                Some((status, _)) => progress.extend(status.recordings),
                 None => handle.report_loss(self.hosts),
             }
         }
