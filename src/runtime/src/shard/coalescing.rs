@@ -6,8 +6,12 @@
 //!
 //! The thread sleeps for the rest of the interval just before its runtime would wait for IO. A
 //! thread that is not busy never sleeps this way, so light traffic gets no extra delay.
+//!
+//! After such a pause, the shards hold their datagrams until the thread has run out of work. They
+//! then leave in one burst, which wakes each receiver once.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 /// The longest time between the wake-ups of a busy thread, and thus the most that an input is
@@ -25,6 +29,8 @@ const BUSY_MESSAGES: usize = 100;
 thread_local! {
     /// The runtime's hook has no access to the shards, so they share this.
     static COALESCER: Cell<Coalescer> = Cell::new(Coalescer::new(Instant::now()));
+    /// The shards that hold datagrams.
+    static HOLDERS: RefCell<Vec<Waker>> = const { RefCell::new(Vec::new()) };
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -38,6 +44,8 @@ struct Coalescer {
     woken_at: Instant,
     /// Whether the links have yet to read what has arrived during the latest pause.
     are_links_behind: bool,
+    /// Whether datagrams wait for the next burst.
+    holds_datagrams: bool,
 }
 
 impl Coalescer {
@@ -48,6 +56,7 @@ impl Coalescer {
             interval: None,
             woken_at: now,
             are_links_behind: false,
+            holds_datagrams: false,
         }
     }
 
@@ -70,6 +79,7 @@ impl Coalescer {
 
         self.woken_at = (self.woken_at + interval).max(now);
         self.are_links_behind = self.woken_at > now;
+        self.holds_datagrams = self.are_links_behind;
         self.woken_at - now
     }
 }
@@ -96,9 +106,45 @@ pub(super) async fn yield_to_links() -> bool {
     true
 }
 
+/// Returns whether datagrams wait for the next burst.
+pub(super) fn holds_datagrams() -> bool {
+    COALESCER.get().holds_datagrams
+}
+
+/// Ready once the datagrams that are held are to be sent.
+pub(super) fn poll_burst(cx: &Context<'_>) -> Poll<()> {
+    if !holds_datagrams() {
+        return Poll::Ready(());
+    }
+    HOLDERS.with_borrow_mut(|holders| holders.push(cx.waker().clone()));
+    Poll::Pending
+}
+
+/// Wakes the shards that hold datagrams. Returns whether there are any.
+fn start_burst() -> bool {
+    COALESCER.set(Coalescer {
+        holds_datagrams: false,
+        ..COALESCER.get()
+    });
+    HOLDERS.with_borrow_mut(|holders| holders.drain(..).map(Waker::wake).count() > 0)
+}
+
+/// Starts the burst on a thread that has not run out of work within an interval.
+pub(super) fn after_turn() {
+    let coalescer = COALESCER.get();
+    if coalescer.holds_datagrams && coalescer.woken_at.elapsed() > INTERVAL_MIN {
+        start_burst();
+    }
+}
+
 /// Sleeps for the rest of the interval if the thread is busy. Its runtime calls this when
 /// no task can run. A tokio timer would not do, because each packet ends the runtime's own wait.
 pub(crate) fn before_park() {
+    // The runtime does not wait if a task has been woken, and calls this again after the burst.
+    if start_burst() {
+        return;
+    }
+
     let mut coalescer = COALESCER.get();
     let pause = coalescer.next_pause(Instant::now());
     COALESCER.set(coalescer);
@@ -131,6 +177,28 @@ mod tests {
         // At a high rate, the socket buffer must not overflow during a pause.
         assert_eq!(pause(BUSY_MESSAGES * 20, WINDOW * 10), zero);
         assert_eq!(pause(0, WINDOW * 10 + work), INTERVAL_MIN - work);
-        assert!(coalescer.are_links_behind);
+        assert!(coalescer.are_links_behind && coalescer.holds_datagrams);
+    }
+
+    #[test]
+    fn datagrams_are_held_until_the_thread_is_idle_or_an_interval_has_passed() {
+        let cx = Context::from_waker(Waker::noop());
+        let now = Instant::now();
+        let hold_since = |woken_at| {
+            COALESCER.set(Coalescer {
+                holds_datagrams: true,
+                ..Coalescer::new(woken_at)
+            });
+            assert!(poll_burst(&cx).is_pending());
+            after_turn();
+        };
+
+        hold_since(now + Duration::from_hours(1));
+        assert!(poll_burst(&cx).is_pending());
+        before_park();
+        assert!(poll_burst(&cx).is_ready() && HOLDERS.with_borrow(Vec::is_empty));
+
+        hold_since(now.checked_sub(INTERVAL_MAX).unwrap());
+        assert!(poll_burst(&cx).is_ready() && HOLDERS.with_borrow(Vec::is_empty));
     }
 }

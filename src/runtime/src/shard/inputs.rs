@@ -63,11 +63,11 @@ impl<M: ShardMachine> ShardLoop<M> {
         batch.into()
     }
 
-    /// Processes the timers that are due. Their lateness reveals a stall of the process. Returns
-    /// true if the stall was so long that the queued datagrams have been discarded.
-    pub(super) fn process_timers(&mut self, now: Instant) -> bool {
+    /// Processes the timers if the shard's `deadline` is due. Its lateness reveals a stall of the
+    /// process. Returns true if the stall was so long that the queued datagrams have been discarded.
+    pub(super) fn process_timers(&mut self, deadline: Option<Instant>, now: Instant) -> bool {
         let last_checked_at = std::mem::replace(&mut self.timers_checked_at, now);
-        let Some(due) = self.machine.next_deadline().filter(|due| *due <= now) else {
+        let Some(due) = deadline.filter(|due| *due <= now) else {
             return false;
         };
         self.machine.handle_timeout(now);
@@ -327,7 +327,7 @@ impl<M: ShardMachine> ShardLoop<M> {
                 let read_at = self.clock.now();
                 if read_at.since(now) > TURN_LAG_MAX {
                     now = read_at;
-                    let is_stale = self.process_timers(now);
+                    let is_stale = self.process_timers(self.machine.next_deadline(), now);
                     if is_stale {
                         break;
                     }

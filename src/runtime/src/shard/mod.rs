@@ -43,8 +43,8 @@ use crate::peer_gossip::PeerReports;
 use crate::quic::{FabricInput, LinkSender};
 use crate::stats::NodeCounters;
 use crate::store::{StoreInput, StoreLink};
-use crate::udp::SipSocket;
 use crate::udp::local_addresses::LocalAddresses;
+use crate::udp::{Datagram, SipSocket};
 use crate::util::memory_limit::MemoryMonitor;
 use crate::util::{Clock, Timer, requeue};
 
@@ -282,6 +282,8 @@ pub(crate) struct ShardLoop<M> {
     shard: u16,
     clock: Clock,
     sockets: Vec<SipSocket>,
+    /// The datagrams that wait for the thread's next burst, each with the index of its socket.
+    held_datagrams: Vec<(usize, Datagram)>,
     /// Maps the listener number of a flow to the local address of a wildcard socket.
     local_addresses: Arc<LocalAddresses>,
     queues: ShardQueues,
@@ -370,6 +372,7 @@ impl<M: ShardMachine> ShardLoop<M> {
             shard: parts.shard,
             clock: parts.clock,
             sockets,
+            held_datagrams: Vec::new(),
             local_addresses: parts.local_addresses,
             queues: parts.queues,
             inboxes: parts.inboxes,
@@ -414,7 +417,7 @@ impl<M: ShardMachine> ShardLoop<M> {
         // The sockets seem empty until this runtime has polled them, which would hide an overload.
         tokio::task::yield_now().await;
         // Before a move, `wait` has already taken the inputs for a turn.
-        self.turn();
+        self.turn(self.machine.next_deadline());
 
         let mut timer = Timer::new(tokio::time::Instant::now());
         let mut turns_without_wait = 0;
@@ -425,7 +428,8 @@ impl<M: ShardMachine> ShardLoop<M> {
                 turns_without_wait = 0;
             }
 
-            let has_waited = self.wait(&mut timer).await;
+            let deadline = self.machine.next_deadline();
+            let has_waited = self.wait(deadline, &mut timer).await;
             turns_without_wait = if has_waited {
                 0
             } else {
@@ -437,11 +441,13 @@ impl<M: ShardMachine> ShardLoop<M> {
                 turns_without_wait = 0;
             }
             if must_move() {
+                self.send_held_datagrams();
                 return Ok(());
             }
-            self.turn();
+            self.turn(deadline);
         }
 
+        self.send_held_datagrams();
         let shard_index = self.shard;
         let now = self.clock.now();
         if let Some((link, shard)) = self.store() {
@@ -456,15 +462,11 @@ impl<M: ShardMachine> ShardLoop<M> {
     }
 
     /// Waits for an input or a deadline. Returns false if one was already available.
-    async fn wait(&mut self, timer: &mut Timer) -> bool {
+    async fn wait(&mut self, shard_due: Option<Instant>, timer: &mut Timer) -> bool {
         let store_due = self
             .store()
             .and_then(|(link, shard)| link.next_deadline(shard));
-        let deadlines = [
-            self.machine.next_deadline(),
-            store_due,
-            self.leases.next_deadline(),
-        ];
+        let deadlines = [shard_due, store_due, self.leases.next_deadline()];
         let deadline = deadlines
             .into_iter()
             .flatten()
@@ -474,6 +476,10 @@ impl<M: ShardMachine> ShardLoop<M> {
 
         let mut has_waited = false;
         poll_fn(|cx| {
+            if !self.held_datagrams.is_empty() && coalescing::poll_burst(cx).is_ready() {
+                self.send_held_datagrams();
+            }
+
             let is_due = timer.poll(cx).is_ready() || self.machine.has_queued_requests();
             if self.take_inputs(cx) || is_due {
                 return Poll::Ready(());
@@ -522,14 +528,15 @@ impl<M: ShardMachine> ShardLoop<M> {
         ready || is_any_ready(&self.sockets, cx)
     }
 
-    /// Processes available inputs up to the per-turn limits, then executes the outputs.
-    fn turn(&mut self) {
+    /// Processes available inputs up to the per-turn limits, then executes the outputs. `deadline`
+    /// is the shard's, which is not cheap to find.
+    fn turn(&mut self, deadline: Option<Instant>) {
         self.counters.turns.increment();
         let now = self.clock.now();
         self.pacer.begin_turn(now);
         self.machine.set_pace(self.pacer.pace(now));
         self.check_congested(now);
-        self.process_timers(now);
+        self.process_timers(deadline, now);
 
         if let Some(headroom) = self.memory.sample_headroom(now) {
             self.machine.handle(now, Input::FreeMemory(headroom));
@@ -551,6 +558,7 @@ impl<M: ShardMachine> ShardLoop<M> {
         self.execute_outputs(self.clock.now());
         self.update_counters();
         self.pacer.end_turn(unread, self.clock.now());
+        coalescing::after_turn();
     }
 
     /// Publishes whether the shard is cut off from most members. The node is then not ready, so

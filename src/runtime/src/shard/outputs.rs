@@ -13,7 +13,7 @@ use callring_proto::io::{Input, Output, Step};
 use callring_proto::shard::{Shard, TaskRight};
 
 use super::trace_tap::{Direction, TraceEventKind, TraceTap};
-use super::{EXISTING_CALL_RESERVE, LocalInput, MemberLink, ShardLoop, ShardMachine};
+use super::{EXISTING_CALL_RESERVE, LocalInput, MemberLink, ShardLoop, ShardMachine, coalescing};
 use crate::connections::ConnectionWriter;
 use crate::service_errors::{Service, ServiceKind};
 use crate::store::{HeldOutputs, StoreLink};
@@ -264,7 +264,16 @@ impl<M: ShardMachine> ShardLoop<M> {
             bytes,
             local: if chosen == preferred { local } else { None },
         };
-        self.sockets[index].send(datagram, &self.counters);
+        self.held_datagrams.push((index, datagram));
+        if !coalescing::holds_datagrams() {
+            self.send_held_datagrams();
+        }
+    }
+
+    pub(super) fn send_held_datagrams(&mut self) {
+        for (index, datagram) in self.held_datagrams.drain(..) {
+            self.sockets[index].send(datagram, &self.counters);
+        }
     }
 
     /// Queues a frame, which is a message for another member, on the link to that member. A frame

@@ -2,7 +2,8 @@
 //!
 //! Waking another thread costs more than processing a SIP message, so the shards stay on the thread
 //! of the links while it has time to spare. They move apart as soon as it falls behind, and return
-//! once all threads together would leave half of it idle.
+//! once all threads together would leave a quarter of it idle. They cost more apart than together,
+//! so a steady load does not move them back and forth.
 //!
 //! Both rules are leaky buckets. Each thread's *backlog* grows while the thread runs, and shrinks
 //! while it waits. The CPU time of any thread extends the time for which the shards stay apart.
@@ -28,8 +29,6 @@ const WAIT_WEIGHT: u32 = 3;
 const PREEMPTION_FACTOR: u32 = 3;
 /// Reading the CPU time is a system call, so it is done once per this much running time.
 const SAMPLE: Duration = Duration::from_millis(2);
-/// CPU time keeps the shards apart for this multiple of its duration.
-const WORK_WEIGHT: u32 = 2;
 /// The shortest time for which a backlog keeps the shards apart.
 const APART_MIN: Duration = Duration::from_millis(100);
 /// The longest that past work keeps the shards apart.
@@ -133,13 +132,15 @@ impl Placement {
         read_cpu_time: impl Fn() -> Duration,
     ) -> Place {
         let work = meter.count_work(now, read_cpu_time);
+        // CPU time keeps the shards apart for as long as one thread would need to work and wait.
+        let extension = work + work / WAIT_WEIGHT;
         let latest = now + APART_MAX;
         let extend = |until: u64| {
             let mut until = Instant::from_nanos(until);
             if self.has_several_shards && meter.backlog >= BACKLOG_MAX {
                 until = until.max(now + APART_MIN);
             }
-            (until > now).then(|| latest.min(until + work * WORK_WEIGHT).as_nanos())
+            (until > now).then(|| latest.min(until + extension).as_nanos())
         };
 
         let until = &self.apart_until;
@@ -182,7 +183,7 @@ mod tests {
 
     #[test]
     fn shards_are_apart_only_while_one_thread_would_be_too_busy() {
-        let phases = [(10, 1, 70), (1, 1, 80), (10, 4, 15), (1, 4, 5), (3, 4, 5)];
+        let phases = [(10, 1, 70), (1, 1, 80), (10, 4, 22), (1, 4, 15), (9, 4, 15)];
         let expected = [SharedThread, OwnThread, OwnThread, OwnThread, SharedThread];
         assert_eq!(places(4, &phases), expected);
     }
