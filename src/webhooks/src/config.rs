@@ -111,9 +111,9 @@ declare_keys! {
     /// Default: {default}.
     const RETRY_ERRORS: Key<Boolean> = Key::boolean("retry_errors", true);
 
-    /// The peers whose callers and callees may transfer a call with REFER to any target in
-    /// `dial_to`, or "*" for every party. Default: none. An outside party then cannot transfer to a
-    /// public number, and in a TwiML application not at all.
+    /// The peers whose callers and callees may transfer a call with REFER like a user, or "*" for
+    /// every party. Default: none. An outside party then transfers only to what `dial_to` allows,
+    /// never to a public number, and in a TwiML application not at all.
     const REFER_FROM: Key<Texts> = Key::texts("refer_from").shared().example(r#"["carrier"]"#);
 }
 
