@@ -120,6 +120,10 @@ impl EngineState {
         None
     }
 
+    pub(crate) fn hides_digits(&self, line: LineId) -> bool {
+        self.hidden.contains(&line)
+    }
+
     /// Returns the step that hides or reveals the line's digits, unless the engine already does.
     pub(crate) fn hide_digits(&mut self, line: LineId, hides: bool) -> NextStep {
         let has_changed = if hides {

@@ -61,21 +61,26 @@ fn sends_converted_digit(party: &Party) -> bool {
     !party.converted_digits.is_empty() && can_receive && is_idle
 }
 
+/// Returns the step that hides or reveals the party's digits.
+fn next_hide_step(actual: &mut EngineState, party: &mut Party) -> NextStep {
+    if !actual.hides_digits(party.line) {
+        party.is_hidden_audibly = party.blocks_digits() && !party.hides_digits();
+    }
+
+    // A secret must also mute the line for recordings, so its digits are hidden anew.
+    let must_restart = party.is_hidden_audibly && party.hides_digits();
+    actual.hide_digits(party.line, party.blocks_digits() && !must_restart)
+}
+
 /// Returns the step that hides or reveals the party's digits, or starts its next prompt or digit.
-fn next_line_step(actual: &mut EngineState, party: &mut Party, is_recorded: bool) -> NextStep {
+fn next_line_step(actual: &mut EngineState, party: &mut Party) -> NextStep {
     let line = party.line;
     let has_early_answer = party.early_answer.is_some() && actual.lines.contains(&line);
     if !party.is_up() && !has_early_answer {
         return None;
     }
 
-    // A recording lacks the audio of a line whose digits are hidden, so only a secret hides them.
-    let hides = if is_recorded {
-        party.hides_digits()
-    } else {
-        party.blocks_digits()
-    };
-    if let Some(step) = actual.hide_digits(line, hides) {
+    if let Some(step) = next_hide_step(actual, party) {
         return Some(step);
     }
 
@@ -215,6 +220,11 @@ impl MediaControl<'_> {
         match *step {
             MediaStep::Offer(line, _) => options.to_ipv6 = self.is_for_ipv6(line),
             MediaStep::Play(line, _) => return self.play_options(line),
+            MediaStep::Hide(line, true) => {
+                let mut parties = self.legs.parties.iter();
+                options.stays_audible =
+                    parties.any(|party| party.line == line && party.is_hidden_audibly);
+            }
             // `Attend` announces a new owner of the call, and lists the prompts that still play.
             MediaStep::Attend(_) => options.playing = self.playing_prompts(),
             // `Silence` measures the silence at the end of a recording.
@@ -468,9 +478,8 @@ impl MediaControl<'_> {
             return Some(step);
         }
 
-        let is_recorded = !self.legs.recordings.is_empty();
         for party in self.legs.parties.iter_mut() {
-            if let Some(step) = next_line_step(actual, party, is_recorded) {
+            if let Some(step) = next_line_step(actual, party) {
                 return Some(step);
             }
         }

@@ -198,6 +198,8 @@ pub(crate) struct Party {
     pub(crate) converted_digits: String,
     /// Until when its endpoint may repeat the end of a digit that it has sent without a bridge.
     pub(crate) digit_repeats_until: Option<Ms>,
+    /// Whether the engine hides its digits only for that reason, so that it is still recorded.
+    pub(crate) is_hidden_audibly: bool,
 
     // Streams
     /// The stream to its bot or its room, or a listen-only stream without a name.

@@ -47,6 +47,7 @@ impl MediaRequest {
         set(&mut fields, 9, &options.is_recorded);
         set(&mut fields, 10, &options.speech.clone().map(Json));
         set(&mut fields, 11, &options.recordings);
+        set(&mut fields, 12, &options.stays_audible);
         encode(self, &fields)
     }
 
@@ -68,6 +69,7 @@ impl MediaRequest {
             is_recorded: get(&fields, 9)?,
             speech: get::<Option<Json<_>>>(&fields, 10)?.map(|Json(speech)| speech),
             recordings: get(&fields, 11)?,
+            stays_audible: get(&fields, 12)?,
         };
         Ok((request, options))
     }

@@ -7,7 +7,7 @@
 //!
 //! A line has at most one main stream, and can have listen-only ones beside it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use callring_apps::media_commands::{Attachment, LineId, StreamRole, Tracks};
@@ -117,6 +117,8 @@ pub(crate) struct LineTable {
     /// How each stream is connected, unless it is the main stream of the line with its ID.
     pub(crate) attachments: BTreeMap<LineId, Attachment>,
     pub(crate) prompt_copies: BTreeMap<LineId, PromptCopy>,
+    /// The lines whose digits are hidden although they are no secret.
+    pub(crate) audible_lines: BTreeSet<LineId>,
     pub(crate) recorder_taps: Vec<RecorderTap>,
     /// The wanted `recorder_taps`. Each step derives it from the call's recorders.
     pub(crate) tap_plan: TapPlan,
@@ -132,6 +134,23 @@ pub(crate) struct LineTable {
 impl LineTable {
     pub(crate) fn is_empty(&self) -> bool {
         self.lines.is_empty()
+    }
+
+    pub(crate) fn set_audible(&mut self, line: LineId, is_audible: bool) {
+        if is_audible {
+            self.audible_lines.insert(line);
+        } else {
+            self.audible_lines.remove(&line);
+        }
+    }
+
+    /// Returns whether the line's UA is entering a secret, which no recording or listener may get.
+    pub(crate) fn has_secret(&self, line: LineId) -> bool {
+        let hides_digits = self
+            .lines
+            .get(&line)
+            .is_some_and(|state| state.hides_digits);
+        hides_digits && !self.audible_lines.contains(&line)
     }
 
     /// Returns the addresses that send audio in G.711: the inner ends and the two-way streams.
@@ -387,14 +406,15 @@ impl LineTable {
             }),
         };
 
-        let partner = state.partner.and_then(|partner| self.lines.get(&partner));
         let receives_nothing = !state.mode.is_some_and(|mode| mode.listens);
-        // A listen-only stream gets no audio from a UA whose digits are hidden. For a two-way
+        // A listen-only stream gets no audio from a UA that enters a secret. For a two-way
         // stream, the second flag means that the UA receives nothing, as on hold.
         route.muted = match stream.listen {
             Some(_) => [
-                state.hides_digits,
-                partner.is_some_and(|partner| partner.hides_digits),
+                self.has_secret(line),
+                state
+                    .partner
+                    .is_some_and(|partner| self.has_secret(partner)),
             ],
             None => [state.hides_digits, receives_nothing],
         };

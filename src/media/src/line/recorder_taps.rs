@@ -76,12 +76,12 @@ fn recorded_tags(table: &LineTable, recording: &SpooledRecording) -> Vec<Recorde
                 is_muted,
                 event_payload_types,
             };
-            tags.push(side(near, SourceKind::Inbound, state.hides_digits));
+            tags.push(side(near, SourceKind::Inbound, table.has_secret(line)));
 
             // A recording of all lines has a partner as a line of its own.
-            match state.partner.and_then(|partner| table.lines.get(&partner)) {
+            match state.partner {
                 Some(partner) if recording.line.is_some() => {
-                    tags.push(side(far, SourceKind::Outbound, partner.hides_digits));
+                    tags.push(side(far, SourceKind::Outbound, table.has_secret(partner)));
                 }
                 None if table.two_way_attachment(line).is_some() => {
                     tags.push(side(far, SourceKind::Outbound, false));

@@ -294,7 +294,12 @@ impl<'a> StepRun<'a> {
                 self.runner.streams.prompts.on_stopped(self.run.key);
                 self.lines()?.stop(line).await?;
             }
-            MediaStep::Hide(line, hides) => self.lines()?.hide_digits(line, hides).await?,
+            MediaStep::Hide(line, hides) => {
+                self.memo
+                    .table
+                    .set_audible(line, self.options.stays_audible);
+                self.lines()?.hide_digits(line, hides).await?;
+            }
             MediaStep::Record(_) => self.record().await?,
             MediaStep::Recorded(_) => result = self.stop_recording().await?,
             MediaStep::Silence(number) => result = self.measure_silence(number).await?,

@@ -99,6 +99,9 @@ pub struct StepOptions {
     /// For `Record`: all recordings that members are to spool. It is `None` for a call that goes on
     /// with the files of its engine.
     pub recordings: Option<Vec<SpooledRecording>>,
+    /// For `Hide`: whether recordings and listeners keep the line's audio, because the digits are
+    /// no secret.
+    pub stays_audible: bool,
 }
 
 /// A recording that members receive from the engine and write to their spools.

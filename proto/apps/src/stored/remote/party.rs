@@ -172,6 +172,7 @@ impl<'a> StoredParty<'a> {
             target_author: extension.target_author,
             converted_digits: extension.converted_digits.into_owned(),
             digit_repeats_until: extension.digit_repeats_until,
+            is_hidden_audibly: extension.is_hidden_audibly,
             is_superseded: extension.is_superseded,
             is_successor: extension.is_successor,
         }
@@ -239,6 +240,8 @@ pub(super) struct PartyExtension<'a> {
     #[serde(skip_serializing_if = "is_default")]
     digit_repeats_until: Option<Ms>,
     #[serde(skip_serializing_if = "is_default")]
+    is_hidden_audibly: bool,
+    #[serde(skip_serializing_if = "is_default")]
     is_superseded: bool,
     #[serde(skip_serializing_if = "is_default")]
     is_successor: bool,
@@ -278,6 +281,7 @@ impl<'a> PartyExtension<'a> {
             target_author: party.target_author,
             converted_digits: Cow::Borrowed(&party.converted_digits),
             digit_repeats_until: party.digit_repeats_until,
+            is_hidden_audibly: party.is_hidden_audibly,
             is_superseded: party.is_superseded,
             is_successor: party.is_successor,
         }

@@ -50,19 +50,21 @@ fn end_of_a_collected_digit_is_kept_from_a_callee_that_answers_at_once() {
     app.press_rtp('1', 1);
     bridge(&mut app, "digits digits=1", "", ANSWER);
     let steps = app.steps();
-    assert!(steps.ends_with("Hide(1, true) Join(1, 3)"), "{steps}");
+    assert!(steps.ends_with("Block(1) Join(1, 3)"), "{steps}");
 
     app.pass(1);
     assert_eq!(app.steps(), "Hide(1, false)");
 }
 
 #[test]
-fn collected_digit_costs_a_recording_no_audio() {
+fn recording_loses_audio_for_a_secret_and_not_for_a_collected_digit() {
     let commands = json!([{"record": {}}, {"collect": {"max": 1}}]);
     let mut app = AppFixture::up(settings(true), commands);
     app.press_rtp('1', 1);
     bridge(&mut app, "digits digits=1", "", ANSWER);
     let steps = app.steps();
-    assert!(steps.contains("Join(1, 3)"), "{steps}");
-    assert!(!steps.contains("Hide"), "{steps}");
+    assert!(steps.ends_with("Block(1) Join(1, 3)"), "{steps}");
+
+    app.command(json!([{"collect": {"secret": true, "leg": "caller"}}]));
+    assert_eq!(app.steps(), "Hide(1, false) Hide(1, true)");
 }

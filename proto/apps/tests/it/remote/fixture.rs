@@ -276,6 +276,7 @@ impl AppFixture {
                     MediaStep::Answer(line, _) => format!("Answer({line})"),
                     MediaStep::Accept(line, _) => format!("Accept({line})"),
                     MediaStep::Move(_) => "Move".to_owned(),
+                    MediaStep::Hide(line, _) if options.stays_audible => format!("Block({line})"),
                     MediaStep::Play(line, name) if options.offset_ms > 0 => {
                         format!("Play({line}, {name}@{})", options.offset_ms)
                     }

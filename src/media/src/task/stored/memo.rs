@@ -29,6 +29,8 @@ const SIDE_STREAMS: Tag = 5;
 const RECORDERS: Tag = 6;
 /// The extension field with [`LineTable::recorder_taps`].
 const RECORDER_TAPS: Tag = 7;
+/// The extension field with [`LineTable::audible_lines`].
+const AUDIBLE_LINES: Tag = 8;
 
 impl Memo {
     /// Decodes the memo of this or an earlier release. A call's first step has no bytes.
@@ -52,6 +54,7 @@ impl Memo {
             attachments: fields.get(ATTACHMENTS)?.unwrap_or_default(),
             prompt_copies: fields.get(PROMPT_COPIES)?.unwrap_or_default(),
             recorder_taps: fields.get(RECORDER_TAPS)?.unwrap_or_default(),
+            audible_lines: fields.get(AUDIBLE_LINES)?.unwrap_or_default(),
             tap_plan: recorders.tap_plan(),
             is_recording: base.recording.is_some(),
             // These two fields are valid for only one step, and are not stored.
@@ -130,6 +133,9 @@ impl Memo {
         }
         if !self.table.recorder_taps.is_empty() {
             fields.set(RECORDER_TAPS, &self.table.recorder_taps);
+        }
+        if !self.table.audible_lines.is_empty() {
+            fields.set(AUDIBLE_LINES, &self.table.audible_lines);
         }
         fields
     }
