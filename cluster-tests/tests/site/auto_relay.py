@@ -9,7 +9,7 @@ from typing import Any
 from hosts import HERE, VIRTUAL, Site, until
 from peer_profiles import CALLEE_HZ, CALLER_HZ, endpoint, session_key, start
 from srtp import CRYPTO, aes_ctr
-from studio import Puppet, Studio, Voice
+from studio import Engine, Puppet, Studio, Voice
 
 PRIVATE = "192.168.1.5"
 
@@ -19,8 +19,25 @@ async def talk(caller: Voice, callee: Voice) -> None:
     await callee.gets(caller.hz)
 
 
+async def drain(site: Site, engines: list[Engine], hidden: Voice) -> None:
+    """Drains the call's engine, which must have let go of it when the phone gets its new offer."""
+    old = next(engine for engine in engines if engine.host == hidden.engine()[0])
+    describe, left_over = hidden.describe, []
+
+    def answer(*words: Any) -> Any:
+        left_over.append(old.calls())
+        return describe(*words)
+
+    hidden.describe = answer
+    await site.holder.command("media", "drain", f"{old.host}:2223")
+    await until("the call moves", lambda: hidden.engine()[0] != old.host)
+    hidden.describe = describe
+    assert left_over and not any(left_over), left_over
+    await site.holder.command("media", "undrain", f"{old.host}:2223")
+
+
 async def behind_nat(site: Site, hidden: str) -> None:
-    """Audio survives the death of the owner, and returns after that of all engines."""
+    """Audio survives a drain and the death of the owner, and returns after that of all engines."""
     engines = await start(site, "")
     near, far = await endpoint("rtp", 5072, CALLER_HZ), await endpoint("rtp", 5070, CALLEE_HZ)
     agent = near if hidden == "caller" else far
@@ -28,6 +45,8 @@ async def behind_nat(site: Site, hidden: str) -> None:
 
     caller = await near.call(f"sip:rtp@{VIRTUAL}")
     callee = await far.call_for("rtp")
+    await talk(caller, callee)
+    await drain(site, engines, caller if hidden == "caller" else callee)
     await talk(caller, callee)
 
     [row] = await until("the call is listed", partial(site.holder.rows, "calls"))
@@ -52,6 +71,20 @@ async def behind_nat(site: Site, hidden: str) -> None:
 
     await caller.end()
     await until("the session is deleted", lambda: not engines[0].calls())
+
+
+async def application_behind_nat(site: Site) -> None:
+    app = Puppet()
+    studio = await Studio(site).open(app.table, {})
+    near, far = await studio.phone(hz=CALLER_HZ, shown=PRIVATE), await studio.phone(hz=CALLEE_HZ)
+    app.orders["far"] = [[{"dial": {"to": f"sip:far@{far.place}", "join": "caller"}}]]
+    caller = await near.call(f"sip:far@{VIRTUAL}")
+    callee = await far.call_for("far")
+    await talk(caller, callee)
+
+    await drain(site, studio.engines, caller)
+    await talk(caller, callee)
+    await caller.end()
 
 
 class LongCall(Voice):
@@ -102,5 +135,6 @@ async def rollover(site: Site) -> None:
 SCENES = {
     "sound-nat-caller": partial(behind_nat, hidden="caller"),
     "sound-nat-callee": partial(behind_nat, hidden="callee"),
+    "sound-nat-application": application_behind_nat,
     "sound-rollover": rollover,
 }

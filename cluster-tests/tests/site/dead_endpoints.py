@@ -1,11 +1,12 @@
 """An endpoint that dies in a call is noticed, and one that is only silent keeps its call."""
 
 import asyncio
+import socket
 import time
 
-from hosts import VIRTUAL, Site, until
+from hosts import HERE, VIRTUAL, Site, until
 from peer_profiles import CALLEE_HZ, CALLER_HZ, endpoint, start
-from studio import Puppet, Studio, Voice
+from studio import SO_TIMESTAMP, Puppet, Studio, Voice
 
 # The time within which a dead endpoint's leg ends, with a margin for a takeover on a busy machine.
 LOST_WITHIN_S = 55
@@ -14,6 +15,16 @@ LOST_WITHIN_S = 55
 def die(call: Voice) -> None:
     call.humming.cancel()
     call.agent.send = lambda *_: None
+
+
+def change_port(call: Voice) -> None:
+    """Moves the endpoint's RTP without signalling, as a router does that has lost its mappings."""
+    loop = asyncio.get_running_loop()
+    loop.remove_reader(call.socket)
+    call.socket = socket.socket(type=socket.SOCK_DGRAM)
+    call.socket.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMP, 1)
+    call.socket.bind((HERE, next(Voice.PORTS)))
+    loop.add_reader(call.socket, call.listen)
 
 
 async def keeps_getting_rtp(call: Voice) -> None:
@@ -43,6 +54,7 @@ async def in_application(site: Site) -> None:
     caller, dead = await bridge("dead")
     [row] = await site.holder.rows("calls")
     listener, muted = await bridge("muted")
+    partner, moved = await bridge("moved")
 
     muted.humming.cancel()
     die(dead)
@@ -50,6 +62,7 @@ async def in_application(site: Site) -> None:
     died_at = time.monotonic()
 
     await keeps_getting_rtp(caller)
+    change_port(moved)
     await until(
         "the agent is lost", lambda: causes("dead"), died_at + LOST_WITHIN_S - time.monotonic()
     )
@@ -58,7 +71,9 @@ async def in_application(site: Site) -> None:
     assert muted.count("OPTIONS") and not listener.count("OPTIONS")
     await muted.gets(CALLER_HZ)
     assert not causes("muted")
-    await asyncio.gather(caller.end(), listener.end())
+
+    await asyncio.gather(moved.gets(CALLER_HZ), partner.gets(CALLEE_HZ))
+    await asyncio.gather(caller.end(), listener.end(), partner.end())
 
 
 async def in_route(site: Site) -> None:

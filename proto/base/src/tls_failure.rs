@@ -44,6 +44,9 @@ pub enum TlsFailure {
     /// Any other cause.
     #[error("the log of the node that connected has the cause")]
     Other,
+    /// The server presents a CA's certificate as its own.
+    #[error("the server's certificate is self-signed or a CA's, and has CA:TRUE")]
+    CaCertificate,
 }
 
 /// Returns an alert's name in RFC 8446, with its usual cause.

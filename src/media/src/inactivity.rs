@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::address_change::{AddressWatch, PacketCounts, relearn_command};
 use crate::engine::dtmf::UA_TAG;
 use crate::engine::health::{CallRole, role_for};
 use crate::engine::{Engine, Engines};
@@ -52,6 +53,7 @@ struct Activity {
     /// The same for any RTP or RTCP packet. Without one, it is the time of the last SDP.
     last_packet_s: u64,
     has_sent: bool,
+    counts: PacketCounts,
 }
 
 fn endpoint_of(tag: &str) -> Option<MediaEndpoint> {
@@ -85,6 +87,7 @@ fn read_activity(response: &Value) -> BTreeMap<MediaEndpoint, Activity> {
             has_sent: streams
                 .iter()
                 .any(|stream| stream["stats"]["packets"].as_u64() > Some(0)),
+            counts: PacketCounts::of(&streams),
         };
         let is_latest = |other: &Activity| other.last_packet_s < activity.last_packet_s;
         if all.get(&endpoint).is_none_or(is_latest) {
@@ -160,6 +163,7 @@ impl SilenceTimer {
 #[derive(Clone, Debug, Default)]
 struct WatchedCall {
     timers: BTreeMap<MediaEndpoint, SilenceTimer>,
+    addresses: BTreeMap<MediaEndpoint, AddressWatch>,
     /// The time of the server's last packet before the silence that has been signalled.
     signalled_server_stop_s: Option<u64>,
 }
@@ -190,7 +194,13 @@ impl Check {
         self.call
             .timers
             .retain(|endpoint, _| all.contains_key(endpoint));
-        for endpoint in all.keys() {
+        self.call
+            .addresses
+            .retain(|endpoint, _| all.contains_key(endpoint));
+        for (endpoint, activity) in &all {
+            if matches!(endpoint, MediaEndpoint::Line(_)) {
+                self.check_address(*endpoint, activity, now).await;
+            }
             self.check_endpoint(*endpoint, &all, now).await;
         }
 
@@ -200,6 +210,23 @@ impl Check {
         }
         let next_queries = self.call.timers.values().map(SilenceTimer::next_query);
         next_queries.min().unwrap_or(now + PROBE_AFTER)
+    }
+
+    /// Lets the engine follow an endpoint whose media has moved to another address.
+    async fn check_address(&mut self, endpoint: MediaEndpoint, activity: &Activity, now: Instant) {
+        let watch = self.call.addresses.entry(endpoint);
+        let watch = watch.or_insert_with(|| AddressWatch::new(activity.counts, now));
+        if !watch.has_moved(activity.counts, now) {
+            return;
+        }
+
+        let key = self.key;
+        let command = self
+            .engine
+            .request_uncached(key, relearn_command(&activity.tag));
+        if let Ok(Ok(_)) = timeout(QUERY_TIMEOUT, command).await {
+            tracing::info!(%key, "an endpoint's media now comes from another address");
+        }
     }
 
     async fn check_endpoint(
@@ -380,6 +407,7 @@ mod tests {
                 last_rtp_s: 0,
                 last_packet_s: last_packet_s(second),
                 has_sent: true,
+                counts: PacketCounts::default(),
             };
             if timer.update(&activity, now).is_some() {
                 return (queries, Some(second));

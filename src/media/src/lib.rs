@@ -16,6 +16,7 @@
     reason = "no item of this crate is in the documented API"
 )]
 
+mod address_change;
 pub mod admin;
 pub mod conference;
 pub mod engine;

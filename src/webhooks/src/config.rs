@@ -318,11 +318,11 @@ fn adapt_to_twiml(check: &mut Validator, url: &Sourced<String>, config: &mut Rem
             "a TwiML application ignores `conference` and `recordings`",
         );
     }
-    if !config.settings.media || config.tts_url.is_none() {
-        check.warn(
-            url,
-            "<Say> needs `tts_url`, and all prompts need a [[media]] table",
-        );
+    if !config.settings.media {
+        check.warn(url, "all prompts need a [[media]] table");
+    }
+    if config.tts_url.is_none() {
+        check.warn(url, "<Say> needs `tts_url`");
     }
 
     config

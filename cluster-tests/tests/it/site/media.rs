@@ -8,6 +8,7 @@ scenarios! {
     "sound-profile-relayed" => route_that_always_relays_converts_to_srtp,
     "sound-nat-caller" => caller_behind_nat_is_relayed_by_default,
     "sound-nat-callee" => callee_behind_nat_is_relayed_by_default,
+    "sound-nat-application" => caller_behind_nat_leaves_a_draining_engine_before_its_offer,
     "sound-dead-agent" => dead_agent_is_lost_and_muted_agent_stays,
     "sound-rollover" => srtp_endpoint_of_a_long_call_gets_new_keys_on_another_engine,
     "sound-srtp" => srtp_audio_continues_on_another_engine,

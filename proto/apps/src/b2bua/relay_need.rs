@@ -84,10 +84,13 @@ pub(super) fn of_caller(router: &dyn Router, call: &Call<'_, Relayed>) -> Option
     } else if profile_of(dialog) == MediaProfile::Webrtc {
         Some(Need::Browser)
     } else {
-        let is_hidden = has_translated_contact(dialog)
-            || has_hidden_media(&dialog.session.remote, &dialog.flow);
-        is_hidden.then_some(Need::Nat)
+        is_behind_nat(dialog).then_some(Need::Nat)
     }
+}
+
+/// Returns whether an engine can send to a dialog's UA only after it has received from it.
+pub(super) fn is_behind_nat(dialog: &Dialog) -> bool {
+    has_translated_contact(dialog) || has_hidden_media(&dialog.session.remote, &dialog.flow)
 }
 
 /// Returns what the server at `target` needs in order to accept `offer`.

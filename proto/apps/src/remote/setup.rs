@@ -515,12 +515,17 @@ impl LegSetup<'_> {
             return legs.on_fork_failed(fork.line, status);
         };
 
+        let answer = &legs.call.dialog().session.remote;
+        if legs.settings.media && answer.is_empty() {
+            legs.warn("the callee has answered without SDP", "leg ended");
+            legs.call.hang_up();
+            return legs.on_fork_failed(fork.line, Some(488));
+        }
+
         legs.with_dialing(party_id, |dialing, _| drop(dialing.take_fork(fork.line)));
         let party = &mut legs.parties[party_id];
         party.line = fork.line;
         party.profile = fork.profile;
-
-        let answer = &legs.call.dialog().session.remote;
         self.on_answered(party_id, status, answer);
     }
 

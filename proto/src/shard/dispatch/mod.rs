@@ -23,6 +23,7 @@ use callring_base::map::KeyedState;
 use callring_base::rng;
 use callring_base::task::TaskRun;
 use callring_base::time::{Duration, Instant};
+use callring_base::tls_failure::TlsFailure;
 use callring_cluster::Sabotage;
 use callring_cluster::recovery::{AssessedRecord, RecoveryCounts};
 use callring_cluster::wire::PeerConnection;
@@ -768,12 +769,7 @@ impl Shard {
             }
         }
         for call in self.connections.on_closed(&mut self.cx, flow, cause) {
-            let AffectedCall {
-                locator,
-                unsent_branch,
-            } = call;
-            self.cx
-                .report_flow_lost(locator, flow, unsent_branch, cause.tls_failure(), now);
+            self.report_flow_lost(call, flow, cause.tls_failure(), now);
         }
     }
 
@@ -815,21 +811,27 @@ impl Shard {
         let outcome = self.connections.on_send(&mut self.cx, &flow, &bytes, now);
         self.redeliver(outcome.redeliver, now);
         if let Some(call) = outcome.lost {
-            self.report_flow_lost(call, &flow, now);
+            self.report_flow_lost(call, &flow, None, now);
         }
         outcome.must_write.then_some(Output::Sip { flow, bytes })
     }
 
-    fn report_flow_lost(&mut self, call: AffectedCall, flow: &Flow, now: Instant) {
+    fn report_flow_lost(
+        &mut self,
+        call: AffectedCall,
+        flow: &Flow,
+        tls_failure: Option<TlsFailure>,
+        now: Instant,
+    ) {
         self.cx
-            .report_flow_lost(call.locator, flow, call.unsent_branch, None, now);
+            .report_flow_lost(call.locator, flow, call.unsent_branch, tls_failure, now);
     }
 
     /// Closes a connection, and notifies the owners of its calls.
     fn close_connection(&mut self, closed: ClosedConnection, now: Instant) {
         let ClosedConnection { flow, calls } = closed;
         for call in calls {
-            self.report_flow_lost(call, &flow, now);
+            self.report_flow_lost(call, &flow, None, now);
         }
         self.cx.outbox.push(Output::Close {
             flow,

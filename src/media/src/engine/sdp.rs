@@ -63,6 +63,18 @@ pub(crate) enum Law {
 }
 
 impl Law {
+    /// Returns the variant that an SDP lists first for audio.
+    pub(crate) fn first_in(sdp: &str) -> Option<Self> {
+        let streams = Description::parse(sdp).streams;
+        let audio = streams.iter().filter(|stream| stream.kind == "audio");
+        let mut formats = audio.flat_map(|stream| &stream.formats);
+        formats.find_map(|format| match &**format {
+            "0" => Some(Self::Pcmu),
+            "8" => Some(Self::Pcma),
+            _ => None,
+        })
+    }
+
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Pcmu => "PCMU",

@@ -109,6 +109,12 @@ impl<'a> EngineSession<'a> {
         Ok(parse_address(&endpoint["address"], &endpoint["port"]))
     }
 
+    /// Queries whether the packets of this tag come from another host than its SDP has.
+    pub(crate) async fn is_behind_nat(&self, tag: &str) -> Result<bool, MediaError> {
+        let stream = self.query_stream(tag).await?;
+        Ok(stream["endpoint"]["address"] != stream["advertised endpoint"]["address"])
+    }
+
     /// Adds `variant` to the cookies of the following commands. If a previous owner has sent those
     /// commands with another `variant`, the engine executes them again instead of replaying its
     /// responses.

@@ -197,7 +197,9 @@ impl LineTable {
 
     /// Parses a UA's offer, preferring the codec that needs the least transcoding.
     pub(crate) fn parse_offer(&self, offer: &str) -> Result<EndpointSdp, MediaError> {
-        let law = self.law() as u8;
+        // The first UA selects the variant of G.711.
+        let first = self.is_empty().then(|| Law::first_in(offer)).flatten();
+        let law = first.unwrap_or(self.law()) as u8;
         // The payload types of PCMU and PCMA are 0 and 8, so `law ^ 8` is the other one.
         EndpointSdp::parse(offer, &[law, law ^ 8])
     }
@@ -419,5 +421,20 @@ impl LineTable {
             None => [state.hides_digits, receives_nothing],
         };
         route
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::sdp::build_sdp;
+
+    #[test]
+    fn first_ua_gets_the_variant_of_g711_that_it_prefers() {
+        for (formats, expected) in [("9 8 0", 8), ("0 8", 0), ("9", 9)] {
+            let offer = build_sdp(DISCARD_ADDR, "RTP/AVP", formats);
+            let sdp = LineTable::default().parse_offer(&offer).unwrap();
+            assert_eq!(sdp.payload_types, [expected]);
+        }
     }
 }

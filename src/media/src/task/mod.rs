@@ -700,15 +700,26 @@ impl<'a> StepRun<'a> {
         };
 
         let mut offers = Vec::new();
+        let mut lines_without_ice = Vec::new();
         for (line, text) in ua_sdps {
             if let Ok(mut sdp) = lines.table.parse_offer(text) {
+                lines_without_ice.extend((!sdp.params.has_ice).then_some(*line));
                 sdp.params.key = self.memo.table.crypto_attribute(*line);
                 offers.push((*line, lines.first_offer(*line, sdp.params).await?));
             }
         }
 
         if let Some(old) = old.filter(|old| old.id() != new.id()) {
-            self.session(old).free(OVERLAP_S).await;
+            // A UA behind NAT must get no packet from the old engine after its re-INVITE. PJSIP
+            // would reply to that source, and the new engine would never learn its address.
+            let session = self.session(old);
+            let mut overlap_s = OVERLAP_S;
+            for line in lines_without_ice {
+                if session.is_behind_nat(&ua_tag(line)).await == Ok(true) {
+                    overlap_s = 0;
+                }
+            }
+            session.free(overlap_s).await;
         }
 
         self.memo.engine = (!table.is_empty()).then(|| new.id());

@@ -260,6 +260,12 @@ pub(super) fn failure_of(error: &io::Error) -> TlsFailure {
             Certificate::ExpiredContext { .. } | Certificate::NotValidYetContext { .. } => {
                 TlsFailure::OutOfDate
             }
+            // OpenSSL marks a self-signed certificate as a CA's by default.
+            Certificate::Other(other)
+                if other.0.downcast_ref() == Some(&webpki::Error::CaUsedAsEndEntity) =>
+            {
+                TlsFailure::CaCertificate
+            }
             _ => TlsFailure::InvalidCertificate,
         },
         Some(rustls::Error::InvalidMessage(_)) => TlsFailure::NotTls,
@@ -294,6 +300,16 @@ mod tests {
             chain_pem: params.self_signed(&key).unwrap().pem().into_bytes(),
             key_pem: key.serialize_pem().into_bytes(),
         }
+    }
+
+    #[test]
+    fn certificate_of_a_ca_is_named_as_the_cause() {
+        let cause = rustls::OtherError(Arc::new(webpki::Error::CaUsedAsEndEntity));
+        let error = rustls::Error::from(rustls::CertificateError::Other(cause));
+        assert_eq!(
+            failure_of(&std::io::Error::other(error)),
+            TlsFailure::CaCertificate
+        );
     }
 
     #[test]

@@ -57,6 +57,17 @@ fn dial_sets_the_display_name() {
 }
 
 #[test]
+fn callee_that_answers_without_sdp_is_hung_up_and_the_next_target_is_dialled() {
+    let mut app = dialling(settings(true), &[OTHER, CALLEE], json!({}));
+    let sent = app.ua_responds(OTHER, &Invite, 200, "");
+    assert!(sent.contains("BYE to other"), "{sent}");
+    assert!(sent.contains("INVITE to callee"), "{sent}");
+
+    app.ua_responds(CALLEE, &Invite, 200, "");
+    app.expect_event("failed status=488");
+}
+
+#[test]
 fn early_media_is_not_passed_by_default() {
     let mut app = dialling(settings(true), &[CALLEE], json!({}));
     let sent = app.ua_responds(CALLEE, &Invite, 183, ANSWER);
