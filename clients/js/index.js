@@ -93,13 +93,17 @@ class App {
   }
 
   async respond(body, signature) {
+    return this.#respond(body, signature, false)
+  }
+
+  async #respond(body, signature, namesErrors) {
     if (!this.isSigned(body, signature)) return [401, '']
     try {
       return [200, JSON.stringify(await this.step(JSON.parse(Buffer.from(body))))]
     } catch (error) {
       if (error instanceof UnreadableVersion) return [421, '']
       console.error('a handler has failed:', error)
-      return [500, '']
+      return [500, namesErrors ? String(error?.stack ?? error).split('\n', 2).join(' ') : '']
     }
   }
 
@@ -107,7 +111,10 @@ class App {
     if (!(request.headers['content-length'] <= QUESTION_MAX)) return response.writeHead(413).end()
     const parts = []
     request.on('data', part => parts.push(part)).on('end', async () => {
-      const [status, body] = await this.respond(Buffer.concat(parts), request.headers['callring-signature'])
+      // `callring dev` shows a handler's exception. No other machine may learn of it.
+      const namesErrors = 'callring-debug' in request.headers && request.socket?.remoteAddress === '127.0.0.1'
+      const event = [Buffer.concat(parts), request.headers['callring-signature']]
+      const [status, body] = await (namesErrors ? this.#respond(...event, true) : this.respond(...event))
       response.writeHead(status, { 'Content-Type': 'application/json' }).end(body)
     })
   }

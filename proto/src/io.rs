@@ -25,8 +25,10 @@
 
 mod control;
 mod duties;
+mod number_search;
 mod registrations;
 mod sources;
+mod timeline;
 mod trace;
 
 use std::net::SocketAddr;
@@ -51,11 +53,13 @@ pub use control::{
     Summary, UnreadableCalls,
 };
 pub use duties::{DutyKind, DutyState, DutySummary};
+pub use number_search::NumberSearch;
 pub use registrations::{
     BindingSummary, MissingRegistration, SubscriptionSummary, UserFilter, UserSummary,
 };
 use serde::{Deserialize, Serialize};
 pub use sources::{CallCounts, NewCallCounts, SourceSummary, SourcesSummary};
+pub use timeline::CallEvent;
 pub use trace::{RejectedRequest, Step, TraceRules};
 
 /// Returns whether a runtime that handles at `now` what was `due` earlier has stalled for longer
@@ -317,6 +321,12 @@ pub struct CallEnd {
     pub source: SocketAddr,
     /// The remote address of the outgoing leg that was answered, or else of the last one tried.
     pub destination: Option<SocketAddr>,
+    /// The To URI of the leg to `destination`.
+    pub target: Option<String>,
+    /// The peer of the first leg.
+    pub source_peer: Option<String>,
+    /// The peer of the leg to `destination`.
+    pub destination_peer: Option<String>,
     /// The authenticated caller, as `name@domain`.
     pub user: Option<String>,
     /// The application that ran it.
@@ -331,6 +341,10 @@ pub struct CallEnd {
     pub callee: Option<(u16, &'static str)>,
     /// The time since the call started, including time under previous owners.
     pub duration: Duration,
+    /// How long ago the call has ended for its caller. A callee may delay the report.
+    pub delay: Duration,
+    /// Whether the call was answered.
+    pub is_answered: bool,
     /// The owner's name.
     pub owner: Arc<str>,
     /// Changes of owner so far.

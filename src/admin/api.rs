@@ -15,6 +15,7 @@ use callring_proto::io::Histogram;
 pub use callring_proto::io::MissingRegistration;
 use callring_runtime::config_reader::Setting;
 pub use callring_runtime::http::server::ErrorResponse;
+pub use callring_runtime::quality::LegQuality;
 pub use callring_runtime::service_errors::CallError;
 use serde::{Deserialize, Serialize};
 
@@ -376,6 +377,9 @@ pub struct CallResponse {
     /// Durable tasks that have not completed, oldest first.
     #[serde(default)]
     pub tasks: Vec<Task>,
+    /// The audio quality so far, of each leg that passes a media engine.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub quality: Vec<LegQuality>,
     /// The number of outgoing messages and tasks that wait for replication.
     pub held: usize,
     /// The size of the record in bytes.

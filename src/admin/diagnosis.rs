@@ -6,6 +6,7 @@
 
 mod app_versions;
 mod nodes;
+mod quality;
 mod report;
 mod services;
 mod trunks;
@@ -108,6 +109,7 @@ pub(super) fn diagnose(observed: &Observations<'_>) -> Vec<Finding> {
     check_applications(observed, &mut report);
     app_versions::check_app_versions(observed, &mut report);
     services::check_services(observed, &mut report);
+    quality::check_quality(observed, &mut report);
 
     if observed.clustered {
         check_duplicate_names(observed.duplicate_names, &mut report);

@@ -31,6 +31,7 @@ use callring_runtime::node::replies::Replies;
 use callring_runtime::node::{Node, coverage};
 use callring_runtime::pki::CredentialBundle;
 use callring_runtime::pki::issuer::{Keyring, SecretFile};
+use callring_runtime::quality::{CallFacts, LegQuality, QualityLedger};
 use callring_runtime::service_errors::{CallError, ServiceErrors};
 use callring_runtime::store::Health;
 use callring_runtime::util::DirectoryThreads;
@@ -46,12 +47,16 @@ use super::reload::SharedReloadState;
 use super::summaries::{NodeSummary, Summaries};
 use super::vip_reporter::{VipRole, VipState};
 use crate::capture::{self, Batch, CaptureSlot, Poll};
-use crate::trace::{Entry, EntryQuery, Failure, TraceFilter, Tracer, now_us};
+use crate::trace::{
+    Bucket, CallSearch, Entry, EntryQuery, Failure, HistoryStats, TraceFilter, Tracer, now_us,
+};
 
 /// The default time limit for a member's reply.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time limit for queries that may scan a million calls, or read files.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(6);
+/// The time limit for queries that may scan a million calls in the history.
+const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time limit for capture polls. It is short because a slow member delays the next poll of the
 /// others, whose buffered events are lost if they crash.
 const CAPTURE_TIMEOUT: Duration = Duration::from_millis(400);
@@ -88,6 +93,12 @@ pub(super) enum MemberQuery {
     TraceEntries(EntryQuery),
     /// The latest failed calls and rejected requests, up to this many of each.
     Failures(usize),
+    /// The ends of the matching calls in the member's history.
+    History(Box<CallSearch>),
+    /// The counts of the calls that have ended since a time, in buckets of this length.
+    Activity { since_us: u64, bucket_us: u64 },
+    /// The audio quality of a call that the member owns.
+    Quality { key: CallId, is_answered: bool },
     /// Traces the selected calls for a limited time, which a repeated query extends.
     #[serde(rename = "follow")]
     FollowTrace(TraceFilter, TraceRules),
@@ -137,6 +148,7 @@ impl MemberQuery {
         match self {
             Self::Calls(filter) if filter.needs_scan() => SEARCH_TIMEOUT,
             Self::Users(_) | Self::Reload => SEARCH_TIMEOUT,
+            Self::FindTraces(_) | Self::History(_) | Self::Activity { .. } => HISTORY_TIMEOUT,
             Self::Capture(_) => CAPTURE_TIMEOUT,
             _ => MEMBER_TIMEOUT,
         }
@@ -163,6 +175,9 @@ pub(super) enum MemberReply {
     #[serde(rename = "entries")]
     TraceEntries(Vec<Entry>, bool, u64),
     Failures(Vec<Failure>),
+    History(Vec<Entry>),
+    Activity(Vec<Bucket>),
+    Quality(Vec<LegQuality>),
     CallErrors(Vec<(u64, CallError)>),
     Streams(Vec<(CallId, StreamRow)>),
     Batch(Batch),
@@ -345,6 +360,8 @@ impl FanOut {
                 .chain(self.streams.as_deref().and_then(Streams::hanging_spool))
                 .collect(),
             unanswered_hosts: unanswered_hosts(),
+            audio_loss: self.quality().recent_loss(),
+            history_problem: self.history_stats().problem,
             failed_reload: reloads.failed.map(|scope| scope.description().to_owned()),
             restart_pending: reloads.restart_pending.clone(),
             passwords: reloads.passwords.clone(),
@@ -394,14 +411,34 @@ impl FanOut {
             }
             MemberQuery::Media(remote) => MemberReply::Media(self.merge_media_reports(&remote)),
             MemberQuery::FindTraces(filter) => {
-                self.with_tracer(|tracer| MemberReply::FoundTraces(tracer.find(&filter)))
+                let found = async { self.tracer()?.find(&filter).await }.await;
+                found.map_or_else(MemberReply::Error, MemberReply::FoundTraces)
             }
-            MemberQuery::TraceEntries(wanted) => self.with_tracer(|tracer| {
-                let (entries, more) = tracer.entries(&wanted);
-                MemberReply::TraceEntries(entries, more, now_us())
-            }),
+            MemberQuery::TraceEntries(wanted) => {
+                let found = async { self.tracer()?.entries(&wanted).await }.await;
+                found.map_or_else(MemberReply::Error, |(entries, more)| {
+                    MemberReply::TraceEntries(entries, more, now_us())
+                })
+            }
             MemberQuery::Failures(limit) => {
-                self.with_tracer(|tracer| MemberReply::Failures(tracer.failures(limit)))
+                let found = async { self.tracer()?.failures(limit).await }.await;
+                found.map_or_else(MemberReply::Error, MemberReply::Failures)
+            }
+            MemberQuery::History(search) => {
+                let found = async { self.tracer()?.history.search(*search).await }.await;
+                found.map_or_else(MemberReply::Error, MemberReply::History)
+            }
+            MemberQuery::Activity {
+                since_us,
+                bucket_us,
+            } => {
+                let found = async { self.tracer()?.history.activity(since_us, bucket_us).await };
+                found
+                    .await
+                    .map_or_else(MemberReply::Error, MemberReply::Activity)
+            }
+            MemberQuery::Quality { key, is_answered } => {
+                MemberReply::Quality(self.local_quality(key, is_answered).await)
             }
             MemberQuery::FollowTrace(filter, rules) => {
                 self.with_tracer(|tracer| match tracer.lease(filter, rules) {
@@ -520,9 +557,52 @@ impl FanOut {
 
     /// Runs a query against this node's tracer.
     fn with_tracer(&self, run: impl FnOnce(&Tracer) -> MemberReply) -> MemberReply {
-        match self.tracer.get() {
-            Some(tracer) => run(tracer),
-            None => MemberReply::Error("tracing is not available on this node".into()),
+        self.tracer().map_or_else(MemberReply::Error, run)
+    }
+
+    fn tracer(&self) -> Result<&Tracer, String> {
+        let tracer = self.tracer.get().map(Arc::as_ref);
+        tracer.ok_or_else(|| "tracing is not available on this node".to_owned())
+    }
+
+    pub(super) fn history_stats(&self) -> HistoryStats {
+        let stats = self.tracer().map(|tracer| tracer.history.stats());
+        stats.unwrap_or_default()
+    }
+
+    /// Returns the audio quality of this node's calls.
+    pub(super) fn quality(&self) -> QualityLedger {
+        let ledger = self.node_api.node().map(|node| node.tasks().quality());
+        ledger.cloned().unwrap_or_default()
+    }
+
+    /// Returns the current audio quality of a call that this node owns.
+    async fn local_quality(&self, key: CallId, is_answered: bool) -> Vec<LegQuality> {
+        if let Some(engines) = self.media.get() {
+            engines.sample_quality(key).await;
+        }
+        let facts = CallFacts {
+            is_answered,
+            ..CallFacts::default()
+        };
+        self.quality().report(key, facts)
+    }
+
+    /// Returns the audio quality of a call from its owner. It is empty if the owner does not reply.
+    pub(super) async fn quality_at(
+        &self,
+        owner: NodeId,
+        key: CallId,
+        is_answered: bool,
+    ) -> Vec<LegQuality> {
+        if owner == self.node_api.view().me.node {
+            return self.local_quality(key, is_answered).await;
+        }
+
+        let query = MemberQuery::Quality { key, is_answered };
+        match self.query_one(owner, &query, query.time_limit()).await {
+            Ok(MemberReply::Quality(legs)) => legs,
+            _ => Vec::new(),
         }
     }
 

@@ -27,8 +27,8 @@ use super::service::AdminHandler;
 use crate::capture::admin::CaptureCluster;
 use crate::capture::{Batch, Poll};
 use crate::registrar::admin::RegistrarCluster;
-use crate::trace::admin::{MemberEntries, TraceCluster};
-use crate::trace::{Entry, EntryQuery, Failure, TraceFilter};
+use crate::trace::cluster::{MemberEntries, TraceCluster};
+use crate::trace::{Bucket, CallSearch, Entry, EntryQuery, Failure, TraceFilter};
 
 /// The time limit for a member's reply to the issuer, which is the node that has the CA's private
 /// key and distributes new keys.
@@ -43,7 +43,13 @@ impl RegistrarCluster for AdminHandler {
                 ..filter.clone()
             })
         };
-        record_list::collect(&self.fan_out, query, content_of!(MemberReply::Users)).await
+        let pick = content_of!(MemberReply::Users);
+        let mut replies = record_list::collect(&self.fan_out, query, pick).await;
+        // Release 0.1.2 ignores `search`.
+        for users in replies.by_node.values_mut() {
+            users.retain(|user| filter.search.is_none() || filter.matches(&user.user));
+        }
+        replies
     }
 
     async fn check_complete(&self, unreachable: &[String]) -> Result<(), HttpError> {
@@ -144,6 +150,21 @@ impl TraceCluster for AdminHandler {
     async fn failures(&self, limit: usize) -> Replies<Vec<Failure>> {
         let replies = self.fan_out.query_all(MemberQuery::Failures(limit)).await;
         replies.select(content_of!(MemberReply::Failures))
+    }
+
+    async fn search(&self, search: CallSearch) -> Replies<Vec<Entry>> {
+        let query = MemberQuery::History(Box::new(search));
+        let replies = self.fan_out.query_all(query).await;
+        replies.select(content_of!(MemberReply::History))
+    }
+
+    async fn activity(&self, since_us: u64, bucket_us: u64) -> Replies<Vec<Bucket>> {
+        let query = MemberQuery::Activity {
+            since_us,
+            bucket_us,
+        };
+        let replies = self.fan_out.query_all(query).await;
+        replies.select(content_of!(MemberReply::Activity))
     }
 
     async fn lease(&self, filter: TraceFilter, rules: TraceRules) -> Replies<bool> {

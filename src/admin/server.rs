@@ -182,6 +182,7 @@ async fn readyz(handler: Handler) -> Response {
 async fn metrics_text(handler: Handler) -> Response {
     let mut text = metrics::render(&handler.metrics().await);
     text += &callring_media::engine::metrics::render(&handler.fan_out.merge_media_reports(&[]));
+    text += &trace::metrics::render(&handler.fan_out.history_stats(), &handler.fan_out.quality());
     ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response()
 }
 
@@ -384,9 +385,16 @@ async fn calls(handler: Handler, mut params: Params) -> JsonResult<CallsResponse
         .transpose()
         .map_err(|_| bad_request("state must be early, answered, confirmed, legless or ending"))?;
 
+    let running = params
+        .take("running")
+        .map_or(Ok(false), |text| text.parse());
+    let running = running.map_err(|_| bad_request("running must be true or false"))?;
+
     let filter = CallFilter {
         limit,
         state,
+        running,
+        number: params.take("number"),
         owner: params.take("owner").map(|name| NodeId::of(&name)),
         from: params.take("from"),
         to: params.take("to"),
@@ -405,6 +413,7 @@ async fn call(handler: Handler, key: PathParam) -> JsonResult<CallResponse> {
     match handler.find_call(key, &[]).await {
         Ok(call) => Ok(Json(CallResponse {
             app_state: secrets::mask(&call.app_state),
+            quality: handler.quality(key, &call).await,
             ..call
         })),
         Err(unreachable) => {

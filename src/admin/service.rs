@@ -20,7 +20,7 @@ use callring_proto::app::SignalError;
 use callring_proto::base::ids::{CallId, NodeId};
 use callring_proto::base::sort::DynSort as _;
 use callring_proto::cluster::view::{MemberState, Role, View};
-use callring_proto::io::{CallFilter, ControlRequest, ControlResponse, Summary};
+use callring_proto::io::{CallFilter, CallState, ControlRequest, ControlResponse, Summary};
 use callring_runtime::config_reader::Setting;
 use callring_runtime::http::server::HttpError;
 use callring_runtime::node::replies::newest;
@@ -33,9 +33,9 @@ use tokio::task::JoinSet;
 use tokio::time;
 
 use super::api::{
-    CallCopy, CallResponse, CallsResponse, Draining, Member, MembersResponse, PeersResponse,
-    Reloaded, RingKey, RingResponse, SafeToStop, SettingsResponse, Share, State, Status,
-    StatusResponse, Task, Timer,
+    CallCopy, CallResponse, CallsResponse, Draining, LegQuality, Member, MembersResponse,
+    PeersResponse, Reloaded, RingKey, RingResponse, SafeToStop, SettingsResponse, Share, State,
+    Status, StatusResponse, Task, Timer,
 };
 use super::convert::{call_row, state_of};
 use super::diagnosis::{Finding, Observations, diagnose, summarize};
@@ -322,7 +322,8 @@ impl AdminHandler {
                 name,
                 cluster: self.info.cluster.clone(),
                 members_alive: in_state(&[State::Alive, State::Suspect]),
-                members_total: in_state(&[State::Alive, State::Suspect, State::Down]),
+                members_total: in_state(&[State::Alive, State::Suspect, State::Down])
+                    + replies.down_elsewhere().len(),
                 view_epoch: view.epoch,
                 calls_owned: sum.calls_owned,
                 calls_replica: sum.calls_replica,
@@ -475,6 +476,18 @@ impl AdminHandler {
         Ok(found)
     }
 
+    /// Returns the audio quality of a call from its owner, if the cluster has media engines.
+    pub(super) async fn quality(&self, key: CallId, call: &CallResponse) -> Vec<LegQuality> {
+        let has_engines = !self.fan_out.merge_media_reports(&[]).is_empty();
+        let Some(owner) = call.copies.iter().find(|copy| copy.owned && has_engines) else {
+            return Vec::new();
+        };
+
+        let is_answered = call.call.state == CallState::Confirmed;
+        let owner = NodeId::of(&owner.member);
+        self.fan_out.quality_at(owner, key, is_answered).await
+    }
+
     /// Returns the states of those calls of an application that have exactly one responding owner.
     /// The `skipped` members are not queried, and those that do not reply are added to them.
     pub(crate) async fn app_states(
@@ -558,6 +571,7 @@ impl AdminHandler {
             user: latest.user,
             dialogs: latest.legs,
             app_state: latest.app_state,
+            quality: Vec::new(),
             held: latest.held,
             record_bytes: latest.record_bytes,
             copies,

@@ -13,6 +13,7 @@ use callring_proto::base::sort::DynSort as _;
 use callring_proto::cluster::view::Role;
 use callring_proto::io::Summary;
 use callring_runtime::node::replies::Replies;
+use callring_runtime::quality::PeerLoss;
 use callring_runtime::quic::LinkLoss;
 use callring_runtime::service_errors::FailingService;
 use callring_runtime::util::Stall;
@@ -73,6 +74,12 @@ pub(super) struct NodeSummary {
     /// The host names for which DNS does not answer it.
     #[serde(default)]
     pub(super) unanswered_hosts: Vec<Stall>,
+    /// The packet loss in its recent calls, by peer.
+    #[serde(default)]
+    pub(super) audio_loss: Vec<PeerLoss>,
+    /// Why its call history is incomplete, or will not outlast a restart.
+    #[serde(default)]
+    pub(super) history_problem: Option<String>,
     /// What it has failed to reload.
     #[serde(default)]
     pub(super) failed_reload: Option<String>,

@@ -26,7 +26,7 @@ impl StaticFile {
     }
 }
 
-const FILES: [StaticFile; 10] = [
+const FILES: [StaticFile; 13] = [
     StaticFile::new("/", "html", include_str!("page/index.html")),
     StaticFile::new("/page.css", "css", include_str!("page/page.css")),
     StaticFile::new("/page.js", "javascript", include_str!("page/page.js")),
@@ -39,6 +39,9 @@ const FILES: [StaticFile; 10] = [
         "javascript",
         include_str!("page/outcomes.js"),
     ),
+    StaticFile::new("/plots.js", "javascript", include_str!("page/plots.js")),
+    StaticFile::new("/quality.js", "javascript", include_str!("page/quality.js")),
+    StaticFile::new("/search.js", "javascript", include_str!("page/search.js")),
     StaticFile::new("/rooms.js", "javascript", include_str!("page/rooms.js")),
     StaticFile::new("/trunks.js", "javascript", include_str!("page/trunks.js")),
 ];

@@ -20,6 +20,7 @@ use callring_proto::base::cdr::{CdrReceipt, RevisedCdr};
 use callring_proto::base::ids::CallId;
 use callring_proto::io::CdrSinkSummary;
 use callring_runtime::http::{Client, Url, describe_response};
+use callring_runtime::quality::QualityLedger;
 use callring_runtime::service_errors::{Service, ServiceErrors, ServiceKind};
 use callring_runtime::tasks::Tasks;
 use callring_runtime::util::{JoinSetExt as _, locked, spawn_blocking};
@@ -77,6 +78,8 @@ impl CdrWriter {
         let url_writer = self.clone();
         let client = tasks.http_client();
         let errors = tasks.errors().clone();
+        let file_quality = tasks.quality().clone();
+        let url_quality = tasks.quality().clone();
 
         tasks
             .with_service(CdrSink::File.function(), move |_| {
@@ -86,22 +89,24 @@ impl CdrWriter {
             // `post` reports the errors itself, so that each is attributed to the call of its CDR.
             .with_service(CdrSink::Url.function(), |_| None)
             .with(CdrSink::File.function(), move |run| {
-                file_writer.clone().append(run, SystemTime::now())
+                let cdrs = render(run, SystemTime::now(), file_quality.clone());
+                let writer = file_writer.clone();
+                async move { writer.append(cdrs.await?).await }
             })
             .with(CdrSink::Url.function(), move |run| {
-                url_writer
-                    .clone()
-                    .post(client.clone(), errors.clone(), run, SystemTime::now())
+                let cdrs = render(run, SystemTime::now(), url_quality.clone());
+                let (writer, client, errors) = (url_writer.clone(), client.clone(), errors.clone());
+                async move { writer.post(client, errors, cdrs.await?).await }
             })
     }
 
     /// Appends the task's CDRs to the file, and returns the serialised receipt.
-    async fn append(self, run: TaskRun, now: SystemTime) -> Result<Vec<u8>, String> {
+    async fn append(self, cdrs: Vec<RenderedCdr>) -> Result<Vec<u8>, String> {
         let path = locked(&self.config).file.clone();
         let path = path.ok_or("[cdr] `file` is not set")?;
 
         let mut lines = Vec::new();
-        for cdr in render(&run, now)? {
+        for cdr in cdrs {
             lines.extend(cdr.json);
             lines.push(b'\n');
         }
@@ -124,8 +129,7 @@ impl CdrWriter {
         self,
         client: Client,
         errors: ServiceErrors,
-        run: TaskRun,
-        now: SystemTime,
+        cdrs: Vec<RenderedCdr>,
     ) -> Result<Vec<u8>, String> {
         let url = locked(&self.config).url.clone();
         let url = url.ok_or("[cdr] `url` is not set")?;
@@ -133,7 +137,7 @@ impl CdrWriter {
         let service = Service::new(ServiceKind::Cdr, &url);
         let began = Instant::now();
         let mut requests = JoinSet::new();
-        for (index, RenderedCdr { call, json }) in render(&run, now)?.into_iter().enumerate() {
+        for (index, RenderedCdr { call, json }) in cdrs.into_iter().enumerate() {
             let client = client.clone();
             let url = url.clone();
             requests.spawn_boxed(async move { (index, call, post_one(&client, &url, json).await) });
@@ -182,17 +186,23 @@ struct RenderedCdr {
 }
 
 /// Renders the CDRs of a task that started at `now`.
-fn render(run: &TaskRun, now: SystemTime) -> Result<Vec<RenderedCdr>, String> {
-    let render_cdr = |revised: &RevisedCdr| {
-        Ok(RenderedCdr {
-            call: revised.aged.cdr.id.parse().ok(),
-            json: serde_json::to_vec(&record::CdrRecord::new(revised, now))?,
-        })
-    };
+async fn render(
+    run: TaskRun,
+    now: SystemTime,
+    quality: QualityLedger,
+) -> Result<Vec<RenderedCdr>, String> {
+    let cdrs: Vec<RevisedCdr> =
+        serde_json::from_slice(&run.task.payload).map_err(|error| error.to_string())?;
+    let key_of = |revised: &RevisedCdr| revised.aged.cdr.id.parse().ok();
+    let keys = Vec::from_iter(cdrs.iter().filter_map(key_of));
+    quality.await_last_samples(&keys).await;
 
-    serde_json::from_slice::<Vec<RevisedCdr>>(&run.task.payload)
-        .and_then(|cdrs| cdrs.iter().map(render_cdr).collect())
-        .map_err(|error| error.to_string())
+    let render_cdr = |revised: &RevisedCdr| RenderedCdr {
+        call: key_of(revised),
+        json: serde_json::to_vec(&record::CdrRecord::new(revised, now, &quality))
+            .expect("all keys are strings"),
+    };
+    Ok(cdrs.iter().map(render_cdr).collect())
 }
 
 async fn post_one(client: &Client, url: &Url, json: Vec<u8>) -> Result<(), String> {

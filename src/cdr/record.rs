@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use callring_proto::app::{EndedBy, Reason};
 use callring_proto::base::cdr::{RevisedCdr, TransferKind};
+use callring_runtime::quality::{CallFacts, LegQuality, QualityLedger};
 use serde::Serialize;
 use time::OffsetDateTime;
 
@@ -41,6 +42,8 @@ pub(super) struct CdrRecord<'a> {
     transfers: Vec<Transfer<'a>>,
     partial: bool,
     revision: u32,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    quality: Vec<LegQuality>,
 }
 
 /// An outgoing leg whose server was lost, and that was redialled.
@@ -81,7 +84,7 @@ fn non_empty(text: &str) -> Option<&str> {
 
 impl<'a> CdrRecord<'a> {
     /// Converts a CDR whose age was measured at `now`.
-    pub(super) fn new(revised: &'a RevisedCdr, now: SystemTime) -> Self {
+    pub(super) fn new(revised: &'a RevisedCdr, now: SystemTime, ledger: &QualityLedger) -> Self {
         let aged = &revised.aged;
         let cdr = &aged.cdr;
         let start = now.checked_sub(Duration::from_millis(aged.age_ms));
@@ -110,6 +113,16 @@ impl<'a> CdrRecord<'a> {
                 destination_peer: leg.and_then(|leg| leg.peer.as_deref()),
             }
         });
+
+        let facts = CallFacts {
+            is_answered: cdr.answered_ms.is_some(),
+            caller_peer: incoming.and_then(|leg| leg.peer.as_deref()),
+            // After a transfer, the callee's figures are those of several peers.
+            callee_peer: outgoing
+                .filter(|_| revised.transfers.is_empty())
+                .and_then(|leg| leg.peer.as_deref()),
+        };
+        let quality = cdr.id.parse().map(|key| ledger.report(key, facts));
 
         Self {
             id: &cdr.id,
@@ -142,6 +155,7 @@ impl<'a> CdrRecord<'a> {
             transfers: transfers.collect(),
             partial: cdr.partial,
             revision: revised.revision,
+            quality: quality.unwrap_or_default(),
         }
     }
 }
@@ -159,7 +173,8 @@ mod tests {
             "answered_ms": 2_250, "ended_ms": 63_750, "partial": false, "takeovers": 1,
         });
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_070);
-        json!(CdrRecord::new(&serde_json::from_value(aged).unwrap(), now))
+        let revised = serde_json::from_value(aged).unwrap();
+        json!(CdrRecord::new(&revised, now, &QualityLedger::default()))
     }
 
     #[test]

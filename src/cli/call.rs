@@ -79,6 +79,13 @@ fn render(response: &CallResponse) -> String {
         text.push_str(&entry("leg", dialog));
     }
 
+    for leg in &response.quality {
+        text.push_str(&entry("audio", &leg.to_string()));
+    }
+    for problem in response.quality.iter().flat_map(|leg| &leg.problems) {
+        text.push_str(&entry("bad audio", problem));
+    }
+
     for timer in &response.timers {
         let left_s = Duration::from_millis(timer.left_ms).as_secs_f64();
         text.push_str(&entry("timer", &format!("{} in {left_s:.1} s", timer.id)));

@@ -3,6 +3,7 @@
 use crate::admin::Client;
 use crate::admin::api::{Call, CallsResponse};
 use crate::config::Env;
+use callring_proto::base::sort::DynSort as _;
 use callring_proto::io::CallState;
 
 use super::Outcome;
@@ -56,10 +57,31 @@ pub(super) fn run(args: &CallsArgs, env: &Env) -> Outcome {
             ("app_version", args.app_version.as_deref()),
         ];
 
-        let response: CallsResponse = query.search(env, &Client::path("/v1/calls", &parameters))?;
+        let fetch = |parameters: &[_]| query.search(env, &Client::path("/v1/calls", parameters));
+        let mut response: CallsResponse = fetch(&parameters)?;
+        // Calls that have ended must not push running ones out of a full list.
+        let has_ended = |call: &Call| call.state == CallState::Ending;
+        if response.more && args.state.is_none() && response.calls.iter().any(has_ended) {
+            let running = [&parameters[..], &[("running", Some("true"))]].concat();
+            // Release 0.1.2 rejects that parameter.
+            if let Ok(running) = fetch(&running) {
+                fill_with_running(&mut response.calls, running);
+            }
+        }
+
         let page = Page::of(query, &response.calls[..], render, &response.unreachable)?;
         Ok(page.note_truncation(&limit, response.more))
     })
+}
+
+/// Replaces the oldest ended calls of a full list with the running calls that it lacks.
+fn fill_with_running(calls: &mut Vec<Call>, running: CallsResponse) {
+    let room = calls.len().saturating_sub(running.calls.len());
+    let is_running = |call: &Call| running.calls.iter().any(|other| other.key == call.key);
+    calls.retain(|call| call.state == CallState::Ending && !is_running(call));
+    calls.truncate(room);
+    calls.extend(running.calls);
+    calls.dyn_sort_by_key(|call| call.age_s);
 }
 
 /// The width of FROM and TO, which fits any E.164 number with a prefix.

@@ -60,8 +60,10 @@ Examples:
   callring capture bug.json --number 4930123456 --seconds 600";
 
 pub(super) const WHY: &str = "\
-Example:
-  callring why --from 4930123456                   # why did this call drop?";
+Examples:
+  callring why --from 4930123456                   # why did this call drop?
+  callring why --at 14:03 --number 030-123456      # times are in UTC
+  callring why --since 2h --mos-below 3.5          # recent calls with bad audio";
 
 pub(super) const FLOWS: &str = "\
 Examples:

@@ -147,7 +147,7 @@ enum Command {
     /// List conference rooms, or mute, hold or remove a participant
     #[command(visible_alias = "rooms", after_help = examples::CONFERENCES)]
     Conferences(conferences::ConferencesArgs),
-    /// Explain why a call ended or failed, and show its takeovers
+    /// Find past calls, and show their timeline and audio quality
     #[command(after_help = examples::WHY)]
     Why(trace::WhyArgs),
     /// Show the SIP messages of a call on all members as a ladder diagram

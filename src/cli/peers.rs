@@ -160,6 +160,8 @@ fn render(peers: &[DetailedPeer]) -> String {
             peer.name.clone(),
             match peer.state {
                 PeerState::Unmonitored => "unmonitored".to_owned(),
+                // Calls are sent to it until its first ping has timed out.
+                PeerState::Up if peer.answered_ms.is_none() => "unknown".to_owned(),
                 state => state.as_str().to_owned(),
             },
             peer.calls.to_string(),

@@ -10,6 +10,8 @@ const REHEARSE: &str =
 const TEST_CALL: &str = "allow-silence codecs digits duration expect-hangup from max-gap \
                          password-file play proxy record timeout user";
 const TRACE: &str = "admin ca call-id follow from full json limit pcap to token-file";
+const WHY: &str = "admin at before ca call-id from json limit mos-below number peer reason since \
+                   to token-file until";
 const PREFLIGHT: &str = "admin-listen app cluster-advertise cluster-listen config json membership \
                          name open pki role seed shards sip zone";
 
@@ -29,7 +31,7 @@ const COMMANDS: &[(&str, &str)] = &[
     ("init", "cluster dir name"),
     ("token", "at dir minutes uses"),
     ("pki rotate", "dir"),
-    ("why", "admin ca call-id from json limit to token-file"),
+    ("why", WHY),
     ("trace", TRACE),
     ("pki init", "cluster dir"),
     ("pki issue", "dir name san"),

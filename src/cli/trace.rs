@@ -1,10 +1,10 @@
 //! `callring trace`: a ladder diagram of a call across all members. `callring why`: an explanation
-//! of how a call ended.
+//! of what happened to a call.
 //!
-//! Both print the trace entries that the members have buffered: SIP messages, processing steps and
-//! the end of a call. `why` omits the messages, and adds the errors of the call's webhooks and
-//! other services. Messages are recorded only for traced calls, so `trace --follow` requests a
-//! lease for the selected calls, and then polls for new entries.
+//! Both print the members' entries: SIP messages, processing steps and the end of a call. `why`
+//! omits the messages, and adds the timeline, the audio quality and the errors of the call's
+//! services. Messages are recorded only for traced calls, so `trace --follow` requests a lease
+//! for the selected calls, and then polls for new entries.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{File, OpenOptions};
@@ -14,10 +14,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use crate::admin::Client;
-use crate::admin::api::{CallResponse, TraceResponse, TracedCall};
+use crate::admin::api::{CallResponse, LegQuality, TraceResponse, TracedCall};
 use crate::config::Env;
 use crate::trace::explain::sentence;
-use crate::trace::{Entry, EntryKind, LEASE, pcap};
+use crate::trace::{End, Entry, EntryKind, LEASE, pcap};
 use callring_proto::base::ids::CallId;
 use callring_proto::base::sort::DynSort as _;
 use callring_proto::io::Step;
@@ -40,29 +40,22 @@ const ARROW_WIDTH: usize = TITLE_WIDTH + 6;
 /// member to confirm that its INVITE has not started another call (the *duplicate INVITE check*).
 const ROUTINE_WAIT_US: u64 = 100_000;
 
-/// Which calls are meant.
+/// Selects calls by their key or their parties.
 #[derive(Debug, clap::Args)]
-#[group(required = true)]
+#[group(skip)]
 struct Which {
     /// Call key, as shown by `callring calls` and in the log
-    #[arg(conflicts_with_all = ["from", "to", "call_id"], value_parser = parse_key)]
+    #[arg(group = "selection", conflicts_with_all = ["from", "to", "call_id"], value_parser = parse_key)]
     key: Option<CallId>,
     /// Calls whose From URI contains this text, such as a number, user or domain
-    #[arg(long, value_name = "TEXT")]
+    #[arg(long, group = "selection", value_name = "TEXT")]
     from: Option<String>,
     /// Calls whose To URI contains this text
-    #[arg(long, value_name = "TEXT")]
+    #[arg(long, group = "selection", value_name = "TEXT")]
     to: Option<String>,
     /// The call with this Call-ID
-    #[arg(long, value_name = "ID")]
+    #[arg(long, group = "selection", value_name = "ID")]
     call_id: Option<String>,
-}
-
-/// `callring why`
-#[derive(Debug, clap::Args)]
-pub(super) struct WhyArgs {
-    #[command(flatten)]
-    which: Which,
     /// Show at most this many calls, the most recent ones
     #[arg(long, value_name = "N", default_value_t = 5)]
     limit: u8,
@@ -70,11 +63,49 @@ pub(super) struct WhyArgs {
     query: Query,
 }
 
+/// `callring why`
+#[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("selection").required(true).multiple(true))]
+pub(super) struct WhyArgs {
+    /// Calls from or to this number, written in any way, or whose URIs contain this text
+    #[arg(long, group = "selection", conflicts_with = "key")]
+    number: Option<String>,
+    /// Calls in progress at this time, such as 14:03 (UTC) or 2027-01-05T14:03+01:00
+    #[arg(long, group = "selection", conflicts_with_all = ["key", "since", "until"], value_name = "TIME")]
+    at: Option<String>,
+    /// Calls in progress at or after this time; 2h is two hours ago
+    #[arg(long, group = "selection", conflicts_with = "key", value_name = "TIME")]
+    since: Option<String>,
+    /// Calls that started up to this time
+    #[arg(long, group = "selection", conflicts_with = "key", value_name = "TIME")]
+    until: Option<String>,
+    /// Calls from or to this peer
+    #[arg(long, group = "selection", conflicts_with = "key", value_name = "NAME")]
+    peer: Option<String>,
+    /// Calls that ended with this reason code
+    #[arg(long, group = "selection", conflicts_with = "key", value_name = "CODE")]
+    reason: Option<String>,
+    /// Calls with a leg whose MOS is below this score, such as 3.5
+    #[arg(long, group = "selection", conflicts_with = "key", value_name = "MOS")]
+    mos_below: Option<String>,
+    /// Continue a search with earlier calls; the previous page names the value
+    #[arg(
+        long,
+        group = "selection",
+        conflicts_with = "key",
+        value_name = "CURSOR"
+    )]
+    before: Option<String>,
+    #[command(flatten)]
+    calls: Which,
+}
+
 /// `callring trace`
 #[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("selection").required(true).multiple(true))]
 pub(super) struct TraceArgs {
     #[command(flatten)]
-    calls: WhyArgs,
+    calls: Which,
     /// Start tracing matching calls and print their messages live, until Ctrl-C
     #[arg(long)]
     follow: bool,
@@ -86,19 +117,19 @@ pub(super) struct TraceArgs {
     pcap: Option<PathBuf>,
 }
 
-impl WhyArgs {
+impl Which {
     /// Adds the selection of calls to `path`. `last_s` limits a poll of `--follow` to recent
     /// entries.
     fn path(&self, path: &str, last_s: Option<u64>) -> String {
-        let key = self.which.key.map(|key| key.to_string());
+        let key = self.key.map(|key| key.to_string());
         // `--follow` needs all active calls, so it sets no limit.
         let limit = last_s.is_none().then(|| self.limit.to_string());
         let last_s = last_s.map(|seconds| seconds.to_string());
         let parameters = [
             ("key", key.as_deref()),
-            ("from", self.which.from.as_deref()),
-            ("to", self.which.to.as_deref()),
-            ("call_id", self.which.call_id.as_deref()),
+            ("from", self.from.as_deref()),
+            ("to", self.to.as_deref()),
+            ("call_id", self.call_id.as_deref()),
             ("limit", limit.as_deref()),
             ("last_s", last_s.as_deref()),
         ];
@@ -111,19 +142,33 @@ impl WhyArgs {
         if response.more {
             output::note("the result is too large: the oldest messages were omitted");
         }
+        if let Some(next) = &response.next {
+            output::note(&format!("earlier calls match too; add --before {next}"));
+        }
         Ok(response.calls)
     }
 }
 
 pub(super) fn why(args: &WhyArgs, env: &Env) -> Outcome {
-    let mut calls = args.fetch("/v1/why", env)?;
-    if args.query.json {
+    let criteria = [
+        ("number", args.number.as_deref()),
+        ("at", args.at.as_deref()),
+        ("since", args.since.as_deref()),
+        ("until", args.until.as_deref()),
+        ("peer", args.peer.as_deref()),
+        ("reason", args.reason.as_deref()),
+        ("mos_below", args.mos_below.as_deref()),
+        ("before", args.before.as_deref()),
+    ];
+    let query = &args.calls.query;
+    let mut calls = args.calls.fetch(&Client::path("/v1/why", &criteria), env)?;
+    if query.json {
         return output::json(&calls);
     }
 
     let mut text = String::new();
     for call in &mut calls {
-        let live = fetch_live_call(args, call, env);
+        let live = fetch_live_call(query, call, env);
         // Omit short waits, which are the normal case and explain nothing.
         call.entries.retain(|entry| !is_routine(entry));
         if call.entries.is_empty() && call.errors.is_empty() && live.is_none() {
@@ -136,17 +181,39 @@ pub(super) fn why(args: &WhyArgs, env: &Env) -> Outcome {
             text += &format!("  {}  {member} {description}\n", clock(at_us));
         }
         text += &live.as_ref().map(render_live_call).unwrap_or_default();
+        text += &render_quality(match &live {
+            Some(live) => &live.quality,
+            None => end_of(call).map_or(&[], |end| &end.quality),
+        });
     }
 
     if text.is_empty() {
         return Err(Failure(
-            "no matching call or rejected request found. Each member keeps its last few thousand \
-             until it restarts; older ones are in the log. If there is none, the request may not \
-             have arrived: `callring trace --follow` shows messages as they do"
+            "no matching call or rejected request found. Times are in UTC, and a member without a \
+             state directory keeps only its last few thousand calls until it restarts. The request \
+             may also not have arrived: `callring trace --follow` shows messages as they do"
                 .into(),
         ));
     }
     output::result(&text)
+}
+
+/// Returns the end of a call, or else of the latest request that was rejected with its Call-ID.
+fn end_of(call: &TracedCall) -> Option<&End> {
+    let ends = call.entries.iter().filter_map(|entry| match &entry.what {
+        EntryKind::End(end) => Some(&**end),
+        _ => None,
+    });
+    ends.max_by_key(|end| end.method.is_none())
+}
+
+fn render_quality(legs: &[LegQuality]) -> String {
+    let figures = legs.iter().map(|leg| ("audio", leg.to_string()));
+    let problems = legs.iter().flat_map(|leg| leg.problems.clone());
+    figures
+        .chain(problems.map(|problem| ("bad audio", problem)))
+        .map(|(title, text)| format!("  {title:<12}  {}\n", escape_controls(&text)))
+        .collect()
 }
 
 /// Returns a call's entries and service errors in time order, each with its member and description.
@@ -191,12 +258,12 @@ fn is_routine(entry: &Entry) -> bool {
 }
 
 /// Fetches the call's current state from its owner, unless the trace shows that it has ended.
-fn fetch_live_call(args: &WhyArgs, call: &TracedCall, env: &Env) -> Option<CallResponse> {
-    let last = call.entries.last();
-    if last.is_some_and(|entry| matches!(entry.what, EntryKind::End(_))) {
+fn fetch_live_call(query: &Query, call: &TracedCall, env: &Env) -> Option<CallResponse> {
+    // A rejected request may belong to a call that continues.
+    if end_of(call).is_some_and(|end| end.method.is_none()) {
         return None;
     }
-    args.query.get(env, &format!("/v1/calls/{}", call.key)).ok()
+    query.get(env, &format!("/v1/calls/{}", call.key)).ok()
 }
 
 fn render_live_call(response: &CallResponse) -> String {
@@ -275,7 +342,9 @@ impl Ladder<'_> {
     /// Prints a call's entries. Returns false if stdout is closed.
     fn print_call(&mut self, call: &TracedCall) -> Result<bool, Failure> {
         let mut text = String::new();
-        for entry in &call.entries {
+        // The messages show what the events of the timeline summarise.
+        let is_shown = |entry: &&Entry| !matches!(entry.what, EntryKind::Event(_));
+        for entry in call.entries.iter().filter(is_shown) {
             self.write_pcap(&pcap::record(entry))?;
             if self.args.calls.query.json {
                 text += &(serde_json::json!(entry).to_string() + "\n");

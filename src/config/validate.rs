@@ -89,7 +89,7 @@ pub(super) fn validate(
         name,
         zone: placement::short_name(check, "zone", node::ZONE.given(raw)),
         placement: placement::validate(check, raw),
-        trace: trace::config::validate(check, &raw.given, &peer_names),
+        trace: trace::config::validate(check, &raw.given, &peer_names, env.state_directory()),
         cdr: cdr::config::validate(check, &raw.given, env.log_directory()),
         http,
         store: store::config::validate(

@@ -131,6 +131,7 @@ async fn registrations<C: RegistrarCluster>(
     let filter = UserFilter {
         limit: params.limit(USERS_MAX)?,
         user: params.take("user"),
+        search: params.take("search"),
         member: params.take("member").map(|name| NodeId::of(&name)),
         ..UserFilter::default()
     };

@@ -43,6 +43,7 @@ pub(super) async fn list<C: RegistrarCluster>(
     let filter = UserFilter {
         limit: params.limit(USERS_MAX)?,
         user: params.take("user"),
+        search: params.take("search"),
         member: None,
         subscriptions: true,
         listing_owners: None,

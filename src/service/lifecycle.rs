@@ -99,7 +99,7 @@ fn start_and_serve(args: &NodeArgs, executable: &Executable, env: &Env) -> Outco
         env: env.clone(),
         level,
         embedded: executable.embedded.clone(),
-        tracer: Tracer::new(config.trace.clone()),
+        tracer: Tracer::new(config.trace.clone())?,
         cdrs: CdrWriter::open(&config.cdr)?,
     };
     let hep_password = config.trace.read_hep_password()?;
@@ -204,9 +204,10 @@ async fn run_node(
     // These tasks run until their handles are dropped at the end of this function.
     let _rotations =
         credentials::accept_rotations(&node, &admin_handler, config, &source.env, &access);
-    let _tracing = admin_handler.spawn_tracer(&node, source.tracer.clone());
+    let tracer = source.tracer.clone();
+    let _tracing = admin_handler.spawn_tracer(&node, tracer.clone());
     // The shards need their trace rules before the node is reported as ready.
-    source.tracer.started.notified().await;
+    tracer.started.notified().await;
 
     let vip_reporter = config.virtual_ip.as_ref().map(|virtual_ip| {
         let address = virtual_ip.address;
@@ -266,7 +267,7 @@ async fn run_node(
         if let Err(timeout) = node.stop_after(waiting).await {
             warn!("{timeout}; other members take over the calls that they have replicas of");
         }
-        streams.flush_recordings().await;
+        tokio::join!(streams.flush_recordings(), tracer.flush());
         drop(admin_stop);
         // Do not wait for clients that keep their connection open.
         serving.abort();

@@ -1,27 +1,26 @@
 //! The trace routes, which merge all members' trace entries for a call.
 //!
-//! A call's messages may pass through several members, and each buffers only its own entries. A
+//! A call's messages may pass through several members, and each keeps only its own entries. A
 //! request first finds the ring positions of the matching calls, and then fetches the entries at
 //! those positions from every member. The entries' times are converted to this member's clock.
 //!
 //! Each member also copies the entries of traced calls to one other member, so that they survive
 //! its failure. The merge removes the resulting duplicates.
 
-use std::collections::{BTreeMap, HashMap};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use callring_proto::base::ids::{CallId, NodeId};
+use callring_proto::base::ids::CallId;
 use callring_proto::base::sort::DynSort as _;
-use callring_proto::cluster::view::{MemberState, View};
-use callring_proto::io::{CallFilter, TraceRules};
+use callring_proto::io::{CallEvent, CallFilter, TraceRules};
 use callring_runtime::http::server::{HttpError, JsonResult, Params, bad_request};
 use callring_runtime::node::Node;
 use callring_runtime::node::replies::Replies;
@@ -31,15 +30,15 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::buffer::CallStart;
-use super::failures::{self, Failure, FailuresResponse};
+use super::cluster::{TraceCluster, missing_members};
+use super::failures::{self, FailuresResponse};
+use super::history_routes::{self, search_members};
+use super::search::{CALLS_MAX, CallSearch};
 use super::{Entry, EntryKind, EntryQuery, TraceFilter, Tracer, latest, now_us, pcap};
 
 /// The route that returns SIP messages. They contain digest credentials and SRTP keys, so read-only
 /// tokens may not use it.
 pub(crate) const MESSAGES: &str = "/v1/trace";
-/// The maximum number of calls in one response.
-const CALLS_MAX: usize = 100;
 /// The maximum number of entries that wait to be copied to another member.
 const COPIES_MAX: usize = 2_048;
 /// The size at which no more entries are added to one request with copies.
@@ -54,6 +53,9 @@ pub struct TraceResponse {
     /// Whether a member had more entries than fit in one response, so that the oldest messages are
     /// missing.
     pub more: bool,
+    /// The parameter `before` that continues a search with earlier calls, if there are any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next: Option<String>,
     /// Members that did not respond, or are down.
     pub unreachable: Vec<String>,
 }
@@ -70,40 +72,13 @@ pub struct TracedCall {
     pub errors: Vec<CallError>,
 }
 
-/// One member's reply to an [`EntryQuery`].
-pub(crate) struct MemberEntries {
-    pub(crate) entries: Vec<Entry>,
-    /// Whether the size limit left some out.
-    pub(crate) more: bool,
-    /// The member's wall-clock time in microseconds.
-    pub(crate) now_us: u64,
-}
-
-/// The cluster operations that tracing needs. Most run the [`Tracer`] method of the same name on
-/// every member.
-#[async_trait]
-pub(crate) trait TraceCluster: Clone + Send + Sync + 'static {
-    fn view(&self) -> Arc<View>;
-    /// Returns the newest matching calls that still exist in the cluster, with their ages in
-    /// seconds.
-    async fn active_calls(&self, filter: CallFilter) -> BTreeMap<CallId, u64>;
-    async fn find(&self, filter: TraceFilter) -> Replies<Vec<CallStart>>;
-    async fn entries(&self, query: EntryQuery) -> Replies<MemberEntries>;
-    /// Returns the service errors of the calls at these ring positions, each with its position.
-    async fn call_errors(&self, positions: Vec<u64>) -> Replies<Vec<(u64, CallError)>>;
-    async fn failures(&self, limit: usize) -> Replies<Vec<Failure>>;
-    /// Makes every member trace the calls that `rules` selects for a limited time, as a lease. A
-    /// member's reply is true if it has accepted the lease.
-    async fn lease(&self, filter: TraceFilter, rules: TraceRules) -> Replies<bool>;
-    /// Sends copies of entries to one other member, which stores them.
-    async fn send_copies(&self, member: NodeId, entries: Vec<Entry>, time_limit: Duration);
-}
-
 pub(crate) fn routes<C: TraceCluster>() -> Router<C> {
     Router::new()
         .route(MESSAGES, get(trace::<C>))
         .route("/v1/why", get(why::<C>))
         .route("/v1/failures", get(list_failures::<C>))
+        .route("/v1/history", get(history_routes::history::<C>))
+        .route("/v1/activity", get(history_routes::activity::<C>))
         .route("/v1/trace/follow", post(follow::<C>))
 }
 
@@ -118,11 +93,12 @@ pub(crate) fn spawn(cluster: impl TraceCluster, node: Node, tracer: Arc<Tracer>)
     tasks
 }
 
-/// The calls that a request selects, either by `key` or by `filter`.
-struct Selection {
-    key: Option<CallId>,
-    /// If there is a key, only the limit is set.
-    filter: TraceFilter,
+/// The calls that a request selects.
+enum Selection {
+    Key(CallId),
+    /// By the parties alone, which members of any release can search for.
+    Parties(TraceFilter),
+    Search(CallSearch),
 }
 
 /// Where the calls that match a filter are searched for.
@@ -134,23 +110,31 @@ enum Search {
     TracesAndActiveCalls,
 }
 
-/// Parses the parameters that select calls: a key or a filter.
-fn parse_selection(params: &mut Params) -> Result<Selection, HttpError> {
-    let key = params.key()?;
-    let mut text = |name| params.take(name).filter(|text: &String| !text.is_empty());
-    let filter = TraceFilter {
-        from: text("from"),
-        to: text("to"),
-        call_id: text("call_id"),
-        limit: params.limit(CALLS_MAX)?,
-    };
+impl Selection {
+    /// Takes the parameter `key`, which excludes the criteria of `search`.
+    fn take(params: &mut Params, search: CallSearch) -> Result<Self, HttpError> {
+        let parties = TraceFilter {
+            from: search.from.clone(),
+            to: search.to.clone(),
+            call_id: search.call_id.clone(),
+            limit: search.limit,
+            last_us: None,
+        };
 
-    let has_either_key_or_filter = key.is_some() != filter.names_any();
-    if !has_either_key_or_filter {
-        let text = "select a call with either key, or any of from, to and call_id";
-        return Err(bad_request(text));
+        match (params.key()?, search.has_more_than_parties()) {
+            (Some(key), false) if !parties.names_any() => Ok(Self::Key(key)),
+            (None, false) if parties.names_any() => Ok(Self::Parties(parties)),
+            (None, true) => Ok(Self::Search(search)),
+            _ => Err(bad_request(
+                "select a call with either key, or criteria such as from, to and call_id",
+            )),
+        }
     }
-    Ok(Selection { key, filter })
+}
+
+fn parse_selection(params: &mut Params) -> Result<Selection, HttpError> {
+    let search = CallSearch::take(params)?;
+    Selection::take(params, search)
 }
 
 /// `GET /v1/trace`: the entries of the selected calls, as JSON or as a pcap file.
@@ -210,13 +194,63 @@ async fn fetch_selected(
         Some(_) => Search::TracesOnly,
         None => Search::TracesAndActiveCalls,
     };
-    let keys = match selection.key {
-        Some(key) => vec![key],
-        None => find_keys(cluster, selection.filter, search).await,
-    };
-
     let last_us = last_s.map(|seconds| u64::from(seconds) * 1_000_000);
+    let keys = match selection {
+        Selection::Key(key) => vec![key],
+        Selection::Parties(filter) => {
+            find_keys(cluster, TraceFilter { last_us, ..filter }, search).await
+        }
+        Selection::Search(search) => return Ok(fetch_found(cluster, search, last_us).await),
+    };
     Ok(fetch_calls(cluster, keys, last_us).await)
+}
+
+/// Fetches one page of the history. The first page also has the matching calls in progress.
+async fn fetch_found(
+    cluster: &impl TraceCluster,
+    search: CallSearch,
+    last_us: Option<u64>,
+) -> TraceResponse {
+    let (running, ended) = tokio::join!(
+        running_calls(cluster, &search),
+        search_members(cluster, search.clone())
+    );
+
+    // A call and the requests with its Call-ID are shown together.
+    let mut keys = Vec::from_iter(ended.calls.iter().rev().map(|end| end.key).chain(running));
+    let mut positions = HashSet::new();
+    keys.retain(|key| positions.insert(key.position));
+
+    let mut response = fetch_calls(cluster, keys, last_us).await;
+    response.next = ended.next;
+    response.unreachable.extend(ended.unreachable);
+    response.unreachable.dyn_sort();
+    response.unreachable.dedup();
+    response
+}
+
+/// Returns the calls in progress that match, oldest first. They have no reason and no MOS yet.
+async fn running_calls(cluster: &impl TraceCluster, search: &CallSearch) -> Vec<CallId> {
+    let needs_end = search.reason.is_some() || search.mos_below.is_some();
+    if needs_end || search.before.is_some() || search.since_us > Some(now_us()) {
+        return Vec::new();
+    }
+
+    let seconds_ago = |at_us: u64| now_us().saturating_sub(at_us) / 1_000_000;
+    let filter = CallFilter {
+        limit: search.limit,
+        running: true,
+        number: search.number.clone(),
+        from: search.from.clone(),
+        to: search.to.clone(),
+        call_id: search.call_id.clone(),
+        peer: search.peer.clone(),
+        older_s: search.until_us.map(seconds_ago),
+        ..CallFilter::default()
+    };
+    let mut calls = Vec::from_iter(cluster.active_calls(filter).await);
+    calls.dyn_sort_by_key(|(_, age_s)| Reverse(*age_s));
+    calls.into_iter().map(|(key, _)| key).collect()
 }
 
 async fn list_failures<C: TraceCluster>(
@@ -228,8 +262,8 @@ async fn list_failures<C: TraceCluster>(
 
     let replies = cluster.failures(limit).await;
     Ok(Json(FailuresResponse {
+        unreachable: missing_members(&replies),
         failures: failures::latest(replies.by_node.into_values().flatten().collect(), limit),
-        unreachable: with_down_members(replies.unreachable, &replies.view),
     }))
 }
 
@@ -239,12 +273,17 @@ async fn follow<C: TraceCluster>(
     State(cluster): State<C>,
     mut params: Params,
 ) -> JsonResult<Vec<String>> {
-    let Selection { key, filter } = parse_selection(&mut params)?;
+    let parties = CallSearch::take_parties(&mut params)?;
+    let selection = Selection::take(&mut params, parties)?;
     params.finish()?;
 
-    let keys = match key {
-        Some(key) => vec![key],
-        None => Vec::from_iter(cluster.active_calls(call_filter(&filter)).await.into_keys()),
+    let (keys, filter) = match selection {
+        Selection::Key(key) => (vec![key], TraceFilter::default()),
+        Selection::Parties(filter) => {
+            let active = cluster.active_calls(call_filter(&filter)).await;
+            (Vec::from_iter(active.into_keys()), filter)
+        }
+        Selection::Search(_) => unreachable!("only the parties were taken"),
     };
     // Active calls are traced by their keys, and new ones by the text of `from`, or else of `to`.
     let numbers = filter.from.iter().chain(&filter.to);
@@ -314,11 +353,18 @@ async fn fetch_calls(
     let sent_us = now_us();
     let errors = cluster.call_errors(positions.clone());
     let replies = async {
-        let replies = cluster.entries(EntryQuery { positions, last_us }).await;
+        let replies = cluster
+            .entries(EntryQuery {
+                positions,
+                last_us,
+                with_events: true,
+            })
+            .await;
         (replies, now_us().max(sent_us))
     };
     let ((replies, received_us), errors) = tokio::join!(replies, errors);
 
+    let unreachable = missing_members(&replies);
     let view = replies.view;
     let mut by_identity = BTreeMap::new();
     let mut clock_offsets = HashMap::new();
@@ -359,7 +405,8 @@ async fn fetch_calls(
             .map(|key| extract_call(key, &mut entries, &mut errors))
             .collect(),
         more: truncated,
-        unreachable: with_down_members(replies.unreachable, &view),
+        next: None,
+        unreachable,
     }
 }
 
@@ -369,10 +416,10 @@ fn extract_call(
     entries: &mut Vec<Entry>,
     errors: &mut Vec<(u64, CallError)>,
 ) -> TracedCall {
-    let entries: Vec<Entry> = entries
+    let mut entries: Vec<Entry> = entries
         .extract_if(.., |entry| entry.key.position == key.position)
         .collect();
-    let errors = errors
+    let mut errors = errors
         .extract_if(.., |(position, _)| *position == key.position)
         .map(|(_, error)| error)
         .collect();
@@ -383,11 +430,44 @@ fn extract_call(
         .rev()
         .map(|entry| entry.key)
         .find(|key| key.nonce != 0);
+    move_stored_errors(&mut entries, &mut errors);
     TracedCall {
         key: complete_key.unwrap_or(key).to_string(),
         entries,
         errors,
     }
+}
+
+/// Turns the entries that are errors into `errors`. A member counts the repetitions of an error
+/// only in memory, so such an error takes precedence over its entry.
+fn move_stored_errors(entries: &mut Vec<Entry>, errors: &mut Vec<CallError>) {
+    entries.retain(|entry| {
+        let EntryKind::Event(event) = &entry.what else {
+            return true;
+        };
+        let CallEvent::Error {
+            service,
+            target,
+            text,
+        } = &**event
+        else {
+            return true;
+        };
+
+        let is_same = |error: &CallError| error.member == *entry.member && error.text == *text;
+        if !errors.iter().any(is_same) {
+            errors.push(CallError {
+                at_us: entry.at_us,
+                member: entry.member.to_string(),
+                service: service.clone(),
+                target: target.clone(),
+                text: text.clone(),
+                count: 1,
+            });
+        }
+        false
+    });
+    errors.dyn_sort_by_key(|error| error.at_us);
 }
 
 /// Returns all members' errors in time order, converted to this member's clock.
@@ -408,16 +488,6 @@ fn merge_errors(
 
     merged.dyn_sort_by_key(|(_, error)| error.at_us);
     merged
-}
-
-/// Adds the members that are down, because their entries are missing too.
-fn with_down_members(mut unreachable: Vec<String>, view: &View) -> Vec<String> {
-    let down = view
-        .members()
-        .iter()
-        .filter(|member| member.state == MemberState::Down);
-    unreachable.extend(down.map(|member| format!("{} (down)", member.name)));
-    unreachable
 }
 
 /// Sends the queued entries to another member in batches, until the queue is closed.

@@ -69,6 +69,9 @@ pub struct TraceFilter {
     pub call_id: Option<String>,
     /// The maximum number of calls to return; the latest are kept.
     pub limit: usize,
+    /// The time for which the history is searched, in microseconds; `None` searches all of it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_us: Option<u64>,
 }
 
 impl TraceFilter {
@@ -104,13 +107,18 @@ pub struct EntryQuery {
     pub positions: Vec<u64>,
     /// The maximum age in microseconds; `None` selects all.
     pub last_us: Option<u64>,
+    /// Whether the requester can read the events of the timeline. Release 0.1.2 cannot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub with_events: bool,
 }
 
 /// Returns the positions of the latest calls that match `filter`, each with its start time.
-pub(super) fn find(buffers: &[&TraceBuffer], filter: &TraceFilter) -> Vec<CallStart> {
-    let found = buffers
+/// `stored` has further entries from the history.
+pub(super) fn find(buffer: &TraceBuffer, stored: &[Entry], filter: &TraceFilter) -> Vec<CallStart> {
+    let found = buffer
+        .entries
         .iter()
-        .flat_map(|buffer| &buffer.entries)
+        .chain(stored)
         .filter(|entry| filter.matches(entry))
         .map(|entry| (entry.key.position, entry.began_us()));
 
@@ -131,14 +139,20 @@ pub fn latest(all: impl IntoIterator<Item = (u64, u64)>, limit: usize) -> Vec<(u
     positions.split_off(positions.len().saturating_sub(limit))
 }
 
-/// Returns the entries that `query` selects, and whether the size limit left some out.
-pub(super) fn entries(buffers: &[&TraceBuffer], query: &EntryQuery) -> (Vec<Entry>, bool) {
+/// Returns the entries that `query` selects, and whether the size limit left some out. `stored` has
+/// further entries from the history.
+pub(super) fn entries(
+    buffer: &TraceBuffer,
+    stored: &[Entry],
+    query: &EntryQuery,
+) -> (Vec<Entry>, bool) {
     let since_us = query
         .last_us
         .map_or(0, |span| super::now_us().saturating_sub(span));
-    let mut selected: Vec<&Entry> = buffers
-        .iter()
-        .flat_map(|buffer| buffer.latest_first())
+    let mut selected: Vec<&Entry> = buffer
+        .latest_first()
+        .chain(stored)
+        .filter(|entry| query.with_events || !matches!(entry.what, EntryKind::Event(_)))
         .filter(|entry| entry.at_us >= since_us && query.positions.contains(&entry.key.position))
         .collect();
 
@@ -190,16 +204,15 @@ mod tests {
             limit: 2,
             ..TraceFilter::default()
         };
-        let buffers = [&buffer];
-        assert_eq!(find(&buffers, &filter), [(997, 997), (999, 999)]);
+        assert_eq!(find(&buffer, &[], &filter), [(997, 997), (999, 999)]);
         filter.to = Some("other".into());
-        assert_eq!(find(&buffers, &filter), []);
+        assert_eq!(find(&buffer, &[], &filter), []);
         let query = EntryQuery {
             positions: vec![1, 999],
-            last_us: None,
+            ..EntryQuery::default()
         };
         assert_eq!(
-            entries(&buffers, &query),
+            entries(&buffer, &[], &query),
             (vec![end(999, "sip:1@a")], false)
         );
     }

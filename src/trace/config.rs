@@ -1,6 +1,7 @@
-//! The `[trace]` table: which calls are traced, the buffer sizes, and the HEP and OTLP exports.
+//! The `[trace]` table: which calls are traced, the call history, and the HEP and OTLP exports.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use callring_proto::io::TraceRules;
 use callring_runtime::config_reader::address::host_port;
@@ -12,6 +13,7 @@ use callring_runtime::http::Url;
 use callring_runtime::pki;
 
 use super::hep::HepPassword;
+use super::history::HistoryConfig;
 
 const BUDGET_MB_MAX: u64 = 4_096;
 /// The maximum number of traced numbers. Each is compared with every message.
@@ -37,9 +39,17 @@ declare_keys! {
     /// {default}.
     const MESSAGES_MB: Key<Number> = Key::number("messages_mb", 0..=BUDGET_MB_MAX, || 16);
 
-    /// The memory for the outcomes of all other calls, which `callring why` reports, in MiB
-    /// ({range}). The oldest are discarded first. Default: {default}.
-    const ENDS_MB: Key<Number> = Key::number("ends_mb", 0..=BUDGET_MB_MAX, || 2);
+    /// How long the call history, which `callring why` searches, keeps a call, in days ({range}).
+    /// Default: {default}.
+    const HISTORY_DAYS: Key<Number> = Key::number("history_days", 1..=3_650, || 7);
+
+    /// The size limit of the call history in the state directory, in MiB ({range}). The oldest
+    /// calls are deleted first. With 0, the history is kept in memory. Default: {default}.
+    const HISTORY_MB: Key<Number> = Key::number("history_mb", 0..=16_384, || 1_024);
+
+    /// The size limit of the call history if it is kept in memory, in MiB ({range}). Default:
+    /// {default}.
+    const ENDS_MB: Key<Number> = Key::number("ends_mb", 0..=BUDGET_MB_MAX, || 4);
 
     /// The HOST:PORT of a Homer server that receives traced messages (HEP 3 over UDP). Default:
     /// none.
@@ -63,9 +73,10 @@ declare_keys! {
 pub struct TraceConfig {
     /// The rules that select the traced calls.
     pub rules: TraceRules,
-    /// The buffer sizes in bytes: for traced calls, and for the ends and takeovers of all other
-    /// calls.
-    pub budgets: [usize; 2],
+    /// The buffer size for traced calls, in bytes.
+    pub traced_bytes: usize,
+    /// The call history.
+    pub history: HistoryConfig,
     /// The `host:port` of a HEP collector, and our capture agent id.
     pub hep: Option<(String, u32)>,
     /// A file with the collector's password.
@@ -95,7 +106,12 @@ impl TraceConfig {
 }
 
 /// Validates the table. `peers` are the names of all peers.
-pub(crate) fn validate(check: &mut Validator, values: &GivenValues, peers: &[&str]) -> TraceConfig {
+pub(crate) fn validate(
+    check: &mut Validator,
+    values: &GivenValues,
+    peers: &[&str],
+    state_directory: Option<&Path>,
+) -> TraceConfig {
     let is_unknown = |peer: &&Sourced<String>| !peers.contains(&&*peer.value);
     for peer in PEERS.given(values).iter().filter(is_unknown) {
         let text = format!("no [[peer]] is named \"{}\"", peer.value.escape_debug());
@@ -148,11 +164,22 @@ pub(crate) fn validate(check: &mut Validator, values: &GivenValues, peers: &[&st
         .non_empty(values)
         .and_then(|given| otlp_url(check, given));
     let messages_mb: usize = MESSAGES_MB.value(check, values);
-    let ends_mb: usize = ENDS_MB.value(check, values);
+    let ends_mb: u64 = ENDS_MB.value(check, values);
+    let history_mb: u64 = HISTORY_MB.value(check, values);
+    let history_days: u64 = HISTORY_DAYS.value(check, values);
+    let history = HistoryConfig {
+        directory: state_directory
+            .filter(|_| history_mb > 0)
+            .map(|state| state.join("history")),
+        kept_for: Duration::from_hours(24 * history_days),
+        file_bytes: history_mb << 20,
+        memory_bytes: ends_mb << 20,
+    };
 
     TraceConfig {
         rules,
-        budgets: [messages_mb << 20, ends_mb << 20],
+        traced_bytes: messages_mb << 20,
+        history,
         hep: hep.map(|hep| (hep.value.clone(), id)),
         hep_password_file: password_file.map(|given| PathBuf::from(&given.value)),
         otlp,

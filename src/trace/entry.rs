@@ -1,8 +1,8 @@
 //! Trace entries. Their JSON is what `callring trace --json` prints, and what members exchange.
 //!
-//! An entry is a SIP message, a processing step, or the end of a call. The entries of a traced call
-//! are also copied to a second member. The name of the recording member, its `boot` and the
-//! `serial` identify an entry, so that the copies can be recognised.
+//! An entry is a SIP message, a processing step, an event of the timeline, or the end of a call.
+//! The entries of a traced call are also copied to a second member. The name of the recording
+//! member, its `boot` and the `serial` identify an entry, so that the copies can be recognised.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,8 +11,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use callring_proto::app::{EndCause, EndedBy, Reason};
 use callring_proto::base::ids::CallId;
-use callring_proto::io::{CallEnd, RejectedRequest, Step};
+use callring_proto::io::{CallEnd, CallEvent, RejectedRequest, Step};
 use callring_proto::sip::message::Message;
+use callring_runtime::quality::LegQuality;
 use callring_runtime::shard::{TraceEvent, TraceEventKind};
 use data_encoding::BASE64;
 use serde::de::Error as _;
@@ -46,6 +47,8 @@ pub enum EntryKind {
     Message(Box<Packet>),
     /// A processing step on the call's owner.
     Step(Box<Step>),
+    /// An event of the call's timeline. Release 0.1.2 cannot read it.
+    Event(Box<CallEvent>),
     /// The end of the call.
     End(Box<End>),
 }
@@ -99,6 +102,18 @@ pub struct End {
     /// Why the request was rejected, in more detail than the reason code.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub text: Option<String>,
+    /// The To URI of the outgoing leg in `legs`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target: Option<String>,
+    /// The peer of the first leg.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source_peer: Option<String>,
+    /// The peer of the outgoing leg in `legs`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub destination_peer: Option<String>,
+    /// The audio quality of each leg that has passed a media engine.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub quality: Vec<LegQuality>,
 }
 
 /// The outcome of one leg.
@@ -132,14 +147,19 @@ pub(super) struct EntryId {
 
 impl Entry {
     pub(super) fn from_event(event: TraceEvent, id: EntryId) -> Self {
+        let mut at = event.at;
         let kind = match event.seen {
             TraceEventKind::Step(step) => match *step {
                 // A rejected request is stored as an `End`, so that it is listed and explained
                 // like a failed call.
                 Step::Rejected(request) => EntryKind::End(Box::new(End::from_rejection(*request))),
+                Step::Event(event) => EntryKind::Event(Box::new(event)),
                 _ => EntryKind::Step(step),
             },
-            TraceEventKind::End(end) => EntryKind::End(Box::new(End::from_call_end(*end))),
+            TraceEventKind::End(end) => {
+                at -= end.delay;
+                EntryKind::End(Box::new(End::from_call_end(*end)))
+            }
             TraceEventKind::Message {
                 sent,
                 transport,
@@ -167,7 +187,7 @@ impl Entry {
         };
 
         Self {
-            at_us: micros(event.at),
+            at_us: micros(at),
             member: id.member,
             boot: id.boot,
             serial: id.serial,
@@ -182,22 +202,32 @@ impl Entry {
         (self.member.clone(), self.boot, self.serial)
     }
 
+    /// Returns whether only traced calls have such entries. The history leaves them out.
+    pub(super) fn is_only_for_tracing(&self) -> bool {
+        match &self.what {
+            EntryKind::Message(_) => true,
+            EntryKind::Step(step) => matches!(
+                **step,
+                Step::Started { .. } | Step::Reserved { .. } | Step::Released { .. }
+            ),
+            EntryKind::Event(_) | EntryKind::End(_) => false,
+        }
+    }
+
     /// Returns the call's Call-ID, From and To, if this entry has them.
     #[must_use]
     pub fn parties(&self) -> Option<(&str, &[String; 2])> {
         match &self.what {
             EntryKind::Message(packet) => Some((&packet.call_id, packet.begins.as_ref()?)),
             EntryKind::End(end) => Some((&end.call_id, &end.parties)),
-            EntryKind::Step(_) => None,
+            EntryKind::Step(_) | EntryKind::Event(_) => None,
         }
     }
 
     /// Returns the call's start time, provided that this entry is its first message or its end.
     pub(super) fn began_us(&self) -> u64 {
         match &self.what {
-            EntryKind::End(end) => self
-                .at_us
-                .saturating_sub(end.duration_ms.saturating_mul(1_000)),
+            EntryKind::End(end) => end.started_us(self.at_us),
             _ => self.at_us,
         }
     }
@@ -213,9 +243,13 @@ impl Entry {
             }
             EntryKind::End(end) => {
                 let text = end.text.as_ref().map_or(0, String::len);
-                size_of::<End>() + 2 * size_of::<LegEnd>() + text + 48
+                let quality = end.quality.len() * 2 * size_of::<LegQuality>();
+                size_of::<End>() + 2 * size_of::<LegEnd>() + text + quality + 48
             }
-            EntryKind::Step(_) => size_of::<Step>() + 64,
+            EntryKind::Event(event) if let CallEvent::Error { text, .. } = &**event => {
+                size_of::<CallEvent>() + text.len() + 256
+            }
+            EntryKind::Step(_) | EntryKind::Event(_) => size_of::<Step>() + 64,
         };
 
         size_of::<Self>() + own + texts
@@ -255,6 +289,11 @@ fn summarize(bytes: &Bytes) -> Option<MessageSummary> {
 }
 
 impl End {
+    /// Returns the start of a call that has ended at this time.
+    pub(super) const fn started_us(&self, ended_us: u64) -> u64 {
+        ended_us.saturating_sub(self.duration_ms.saturating_mul(1_000))
+    }
+
     fn from_call_end(end: CallEnd) -> Self {
         let first = LegEnd {
             remote: end.source,
@@ -279,8 +318,10 @@ impl End {
             legs: std::iter::once(first).chain(callee).collect(),
             reason: Some(end.outcome.reason),
             ended_by: Some(end.outcome.ended_by),
-            method: None,
-            text: None,
+            target: end.target,
+            source_peer: end.source_peer,
+            destination_peer: end.destination_peer,
+            ..Self::default()
         }
     }
 

@@ -4,8 +4,9 @@
 //! before it.
 
 use callring_proto::app::{Reason, RedialStage};
+use callring_proto::base::cdr::TransferKind;
 use callring_proto::base::sort::DynSort as _;
-use callring_proto::io::Step;
+use callring_proto::io::{CallEvent, Step};
 
 use super::entry::{End, Entry, EntryKind, LegEnd};
 
@@ -30,6 +31,7 @@ pub fn sentence(entry: &Entry) -> Option<String> {
             ))
         }
         EntryKind::Step(step) => Some(describe_step(step)),
+        EntryKind::Event(event) => Some(describe_event(event)),
         EntryKind::End(end) => Some(describe_end(end)),
     }
 }
@@ -107,6 +109,7 @@ fn describe_step(step: &Step) -> String {
             stage,
             server,
         } => describe_redial(*number, *stage, *server),
+        Step::Event(event) => describe_event(event),
         Step::Note { text } => format!("{text}."),
         Step::Rejected(request) => format!("rejected a request: {}.", request.text),
         Step::Dialled { call_ids: [_, new] } => format!("started a leg with Call-ID {new}."),
@@ -114,6 +117,72 @@ fn describe_step(step: &Step) -> String {
         Step::TaskAbandoned { function, error } => format!("gave up the task {function}: {error}."),
         Step::Warning { text } => format!("logged a warning: {text}."),
         Step::InvalidResponse { error } => format!("received an invalid response: {error}."),
+    }
+}
+
+fn describe_event(event: &CallEvent) -> String {
+    let party = |is_outgoing: &bool| if *is_outgoing { "callee" } else { "caller" };
+    match event {
+        CallEvent::Routed { route } => format!("matched route {route}."),
+        CallEvent::Dialled { target, peer, .. } => match peer {
+            Some(peer) => format!("dialled {target} at peer {peer}."),
+            None => format!("dialled {target}."),
+        },
+        CallEvent::Skipped { target, peer } => {
+            format!("did not dial {target}, because peer {peer} is down or at a limit.")
+        }
+        CallEvent::Response { remote, status, .. } => {
+            let callee = remote.map_or_else(|| "the callee".to_owned(), |at| at.to_string());
+            match status {
+                Some(status) => format!("received {status} from {callee}."),
+                None => format!("received no final response from {callee} in time."),
+            }
+        }
+        CallEvent::Answered => "answered the caller.".to_owned(),
+        CallEvent::Hold {
+            is_outgoing,
+            is_held: true,
+            ..
+        } => format!("was put on hold by the {}.", party(is_outgoing)),
+        CallEvent::Hold { is_outgoing, .. } => {
+            format!("was taken off hold by the {}.", party(is_outgoing))
+        }
+        CallEvent::Transfer {
+            method,
+            by,
+            to,
+            status,
+        } => describe_transfer(*method, &format!("by {by} to {to}"), *status),
+        CallEvent::HungUp { is_outgoing, .. } => {
+            format!("received a BYE from the {}.", party(is_outgoing))
+        }
+        CallEvent::Webhook {
+            event,
+            commands,
+            took_ms,
+        } => {
+            let commands = match &commands[..] {
+                [] => "no command".to_owned(),
+                names => names.join(", "),
+            };
+            format!("sent `{event}` to the application, which took {took_ms} ms: {commands}.")
+        }
+        CallEvent::Prompt { name: Some(name) } => format!("played {name}."),
+        CallEvent::Prompt { name: None } => "played spoken text.".to_owned(),
+        CallEvent::Error { text, .. } => format!("reported that {text}"),
+        CallEvent::MediaNamed { name, .. } => format!("named the leg {name}."),
+    }
+}
+
+fn describe_transfer(kind: TransferKind, parties: &str, status: u16) -> String {
+    let transfer = match kind {
+        TransferKind::Forward => "a forwarding",
+        TransferKind::Attended => "an attended transfer",
+        _ => "a blind transfer",
+    };
+    match status {
+        ..300 | 302 => format!("executed {transfer} {parties}."),
+        _ => format!("ended {transfer} {parties} with {status}."),
     }
 }
 
@@ -141,11 +210,13 @@ fn describe_end(end: &End) -> String {
     let is_replaced = |leg: &LegEnd| {
         end.reason == Some(Reason::PeerAuthFailed) && leg.why == "rejected" && leg.status == 500
     };
+    // A call that an application has placed has a placeholder until it starts a leg.
+    let was_started = |leg: &LegEnd| !leg.remote.ip().is_unspecified();
     let mut legs: Vec<_> = end
         .legs
         .iter()
         .zip(roles)
-        .filter(|(leg, _)| !is_replaced(leg))
+        .filter(|(leg, _)| !is_replaced(leg) && was_started(leg))
         .map(|(leg, role)| describe_leg(leg, role))
         .collect();
     // The cause comes before its consequence.
@@ -163,6 +234,7 @@ fn describe_end(end: &End) -> String {
         (Some(method), Some(LegEnd { remote, status, .. })) => {
             format!("rejected {method} from {remote} with {status} ({codes}): {text}.")
         }
+        _ if legs.is_empty() => format!("ended the call after {lasted} ({codes}): {text}."),
         _ if reason == Reason::Hangup => {
             format!(
                 "ended the call after {lasted} ({codes}): {}.",

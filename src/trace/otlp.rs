@@ -29,7 +29,7 @@ fn attribute(key: &str, value: &str) -> Value {
     json!({ "key": key, "value": { "stringValue": value } })
 }
 
-/// Encodes an entry as a span. Returns `None` for a SIP message.
+/// Encodes an entry as a span. Returns `None` for a SIP message, and for an event of the timeline.
 pub(super) fn span(entry: &Entry) -> Option<Value> {
     let description = sentence(entry)?;
     let mut attributes = vec![
@@ -40,7 +40,7 @@ pub(super) fn span(entry: &Entry) -> Option<Value> {
 
     // A span ends at the time of its entry, and began `took_us` earlier.
     let (name, took_us) = match &entry.what {
-        EntryKind::Message(_) => return None,
+        EntryKind::Message(_) | EntryKind::Event(_) => return None,
         EntryKind::End(end) => {
             let [from, to] = &end.parties;
             let fields = [

@@ -5,7 +5,9 @@ from __future__ import annotations
 import hmac
 import json
 import logging
+import os
 import time
+import traceback
 import warnings
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -29,6 +31,14 @@ log = logging.getLogger("callring")
 
 class UnreadableVersion(Exception):
     """The call's state was written by a version that this one does not read."""
+
+
+def _describe(error: Exception) -> str:
+    """Returns an exception with the last line outside this library that has led to it."""
+    frames = traceback.extract_tb(error.__traceback__)
+    library = os.path.dirname(__file__)
+    frame = ([one for one in frames if os.path.dirname(one.filename) != library] or frames)[-1]
+    return f"{type(error).__name__}: {error} ({frame.filename}, line {frame.lineno})"
 
 
 class App:
@@ -93,20 +103,25 @@ class App:
 
     def respond(self, body: bytes, signature: str | None) -> tuple[int, bytes]:
         """Status and body for a POST, whichever web framework has taken it."""
+        return self._respond(body, signature, names_errors=False)
+
+    def _respond(self, body: bytes, signature: str | None, names_errors: bool) -> tuple[int, bytes]:
         if not self.is_signed(body, signature):
             return 401, b""
         try:
             return 200, json.dumps(self.step(json.loads(body)), allow_nan=False).encode()
         except UnreadableVersion:
             return 421, b""
-        except Exception:
+        except Exception as error:
             log.exception("a handler has failed")
-            return 500, b""
+            return 500, _describe(error).encode() if names_errors else b""
 
-    def _read(self, stream: Any, length: str, signature: str | None) -> tuple[int, bytes]:
+    def _read(self, stream: Any, length: str, signature: str | None,
+              names_errors: bool = False) -> tuple[int, bytes]:
         if not length.isdecimal() or int(length[:9]) > QUESTION_MAX:
             return 413, b""
-        return self.respond(stream.read(int(length[:9])), signature)
+        body = stream.read(int(length[:9]))
+        return self._respond(body, signature, True) if names_errors else self.respond(body, signature)
 
     def __call__(self, environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
         status, body = self._read(environ["wsgi.input"], environ.get("CONTENT_LENGTH", ""),
@@ -123,8 +138,11 @@ class App:
             wbufsize = -1  # head and body in one packet: two would wait 40 ms for each other
 
             def do_POST(self) -> None:
+                # `callring dev` shows a handler's exception. No other machine may learn of it.
+                is_local = self.client_address[0] == "127.0.0.1"
                 status, body = read(self.rfile, self.headers.get("Content-Length", ""),
-                                    self.headers["Callring-Signature"])
+                                    self.headers["Callring-Signature"],
+                                    is_local and "Callring-Debug" in self.headers)
                 self.send_response_only(status)
                 self.send_header("Content-Type", "application/json")
                 self.send_header("Content-Length", str(len(body)))

@@ -99,12 +99,16 @@ fn restarted_node_reports_and_forgets_a_member_that_was_down_before() {
     let all_agree = || (0..3).all(|at| names_it(at, &cluster) == Some(true));
     assert!(eventually(TIMEOUT, all_agree));
     // A verdict is gossiped a limited number of times, which these restarts use up.
-    let is_known = |cluster: &TestCluster| cluster.admin(2).status().unwrap().members_total == 4;
+    let is_known = |cluster: &TestCluster| {
+        let listed: MembersResponse = cluster.admin(2).get("/v1/members").unwrap();
+        listed.members.len() == 4
+    };
     while is_known(&cluster) {
         cluster.leave(2);
         cluster.rejoin(2);
     }
     assert!(eventually(TIMEOUT, || names_it(2, &cluster) == Some(true)));
+    assert_eq!(cluster.admin(2).status().unwrap().members_total, 4);
     let path = format!("/v1/members/forget?name={}", cluster.name(3));
     let _: MembersResponse = cluster.admin(2).post(&path, "");
     let none_does = || (0..3).all(|at| names_it(at, &cluster) == Some(false));

@@ -369,7 +369,8 @@ async def web_page(site):
     await page.shows("#verdict", ".")
     page.type("2")
     await page.shows("#rooms [data-column=Recording]", "^recording$")
-    await page.shows("#rooms .participants tr", f"{caller.key}.*muted, on hold")
+    await page.shows("#rooms .participants tr", "^sip:.* → sip:.*muted, on hold")
+    await page.shows(f"#rooms .participants [href$='{caller.key}']")
     await page.shows("#rooms [data-column=Coaches]", f"caller of {agent.key[:8]}")
 
     await node.command("conferences", "sales", "pause-recording")

@@ -173,7 +173,7 @@ async def room(site):
             page.session = listener
             await check()
             page.session = speaker
-            page.activate("Mute")
+            page.activate(page.text("#mute"))
 
     page.order("Page.close")
     page.session = alice
@@ -247,7 +247,7 @@ async def mistakes(site):
     page.type("typo")
     page.key("Enter")
     await page.shows("#status", "503")
-    await page.shows("#journal [data-title=warning]", "500")
+    await page.shows("#journal [data-title=warning]", r"500: AttributeError.*sya.*line 7")
     assert written("app").count("Traceback") == 1
     await page.shows("#calls", "^$")
     assert written("dev").count("warning") == 1

@@ -44,6 +44,7 @@ import diagnoses
 import documented_apps
 import example_site
 import failover_times
+import history
 import interop
 import joins
 import leg_audio
@@ -103,6 +104,7 @@ SCENES.update({**addresses.SCENES, **lists.SCENES, **readiness.SCENES})
 SCENES.update(planned_stops.SCENES)
 SCENES.update(speech.SCENES)
 SCENES.update({**diagnoses.SCENES, **shell_calls.SCENES})
+SCENES.update(history.SCENES)
 SCENES.update(monitoring.SCENES)
 SCENES.update(recordings.SCENES)
 SCENES.update(recording_faults.SCENES)

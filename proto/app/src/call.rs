@@ -21,6 +21,7 @@ use callring_sip::leg::{Dial, HangupOptions, Leg, Reply};
 use callring_sip::locator::Sealer;
 use callring_sip::{Message, Method};
 
+use crate::inactivity::MediaEndpoint;
 use crate::peer_table::{PeerLimitExceeded, PeerTable};
 use crate::source::Source;
 #[cfg(doc)]
@@ -38,6 +39,15 @@ pub struct InDialogRequest {
     pub headers: Vec<(String, String)>,
     /// Content-Type and body.
     pub body: Option<(String, Bytes)>,
+}
+
+/// A target that was not dialled.
+#[derive(Clone, Debug)]
+pub struct SkippedTarget {
+    /// The INVITE that was not sent.
+    pub dial: Dial,
+    /// The target's peer.
+    pub peer: String,
 }
 
 /// An action that an application requests. The methods of [`Call`] create these.
@@ -89,8 +99,12 @@ pub enum Command {
     /// Gives the reason for the call's end. With a status, the reason applies only if the call is
     /// rejected with that status.
     Explain(Option<u16>, Outcome),
-    /// Names the call's route in its CDR.
+    /// Names the call's route in its CDR and its timeline.
     NameRoute(String),
+    /// Gives the name and the peer under which the audio quality of an endpoint is reported.
+    NameMedia(MediaEndpoint, String, Option<String>),
+    /// Reports a target that is not dialled, because its peer is down or at a limit.
+    SkipTarget(Box<SkippedTarget>),
     /// Declares that a lingering call will start no further leg. Its CDR is then delivered once its
     /// legs have ended, without waiting for its tasks. A takeover forgets this command.
     ReleaseCdr,
@@ -177,8 +191,8 @@ pub struct CallContext<'a> {
     pub now: Instant,
     /// When the call started. See [`Call::age`].
     pub started: Instant,
-    /// Whether the call gets a CDR, so that [`Command::NameRoute`] has an effect.
-    pub has_cdr: bool,
+    /// Whether the call gets a CDR or a timeline, so that [`Command::NameRoute`] has an effect.
+    pub reports_route: bool,
     /// The call's current owner. See [`Call::random`].
     pub owner: MemberId,
     /// The leg whose remote UA has authenticated, and its user.
@@ -324,10 +338,21 @@ impl<'a, S> Call<'a, S> {
     /// # Errors
     /// As for [`Call::count_for_peer`]. No leg is started.
     pub fn dial_peer(&mut self, peer: &str, dial: Dial) -> Result<LegId, PeerLimitExceeded> {
-        self.check_peer_limits(peer)?;
+        if let Err(exceeded) = self.check_peer_limits(peer) {
+            self.skip_target(peer, dial);
+            return Err(exceeded);
+        }
+
         let leg = self.dial(dial);
         self.at(leg).push_command(Command::Enter(peer.to_owned()));
         Ok(leg)
+    }
+
+    /// Reports that `dial` is not sent, because `peer` is down or at a limit.
+    #[doc(hidden)]
+    pub fn skip_target(&mut self, peer: &str, dial: Dial) {
+        let peer = peer.to_owned();
+        self.push_command(Command::SkipTarget(Box::new(SkippedTarget { dial, peer })));
     }
 
     /// Returns the current leg's incoming INVITE that has no final response yet, if any.

@@ -23,7 +23,7 @@ mod source;
 mod unreadable;
 
 pub use application::App;
-pub use call::{Call, CallContext, Command, InDialogRequest, RedialStage, TimerId};
+pub use call::{Call, CallContext, Command, InDialogRequest, RedialStage, SkippedTarget, TimerId};
 pub use callring_base::cdr::CdrSink;
 pub use callring_base::error::{BoxError, OriginateError, SignalError, SignalRejection};
 pub use callring_base::minority::MinorityPolicy;

@@ -13,7 +13,9 @@ use callring_base::time::Duration;
 use callring_cluster::Outage;
 use serde::{Deserialize, Serialize};
 
-use super::{DutySummary, MissingRegistration, SourcesSummary, UserFilter, UserSummary};
+use super::{
+    DutySummary, MissingRegistration, NumberSearch, SourcesSummary, UserFilter, UserSummary,
+};
 
 /// A management query or command for a shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -108,6 +110,12 @@ pub struct CallFilter {
     pub from: Option<String>,
     /// Only calls whose To URI contains this.
     pub to: Option<String>,
+    /// Only calls whose From or To URI matches this [`NumberSearch`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub number: Option<String>,
+    /// Only calls that have not ended.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub running: bool,
     /// Only calls that count towards this peer.
     #[serde(default)]
     pub peer: Option<String>,
@@ -134,6 +142,7 @@ impl CallFilter {
         self.state.is_some()
             || self.from.is_some()
             || self.to.is_some()
+            || self.number.is_some()
             || self.peer.is_some()
             || self.app_version.is_some()
             || self.older_s.is_some()
@@ -147,7 +156,13 @@ impl CallFilter {
             text.as_ref().is_none_or(|text| uri.contains(text.as_str()))
         };
         let of_peer = |peer: &String| call.peers.contains(peer);
+        let has_number = |text: &String| {
+            let search = NumberSearch::new(text);
+            search.matches(&call.from) || search.matches(&call.to)
+        };
         self.owner.is_none_or(|owner| owner == call.owner.node)
+            && !(self.running && call.state == CallState::Ending)
+            && self.number.as_ref().is_none_or(has_number)
             && self.state.is_none_or(|state| state == call.state)
             && self.older_s.is_none_or(|age| call.age_s >= age)
             && within(&self.from, &call.from)

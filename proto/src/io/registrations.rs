@@ -13,6 +13,10 @@ pub struct UserFilter {
     pub limit: usize,
     /// Only this user: `alice@example.com`, or `alice` in any domain.
     pub user: Option<String>,
+    /// Only users whose address of record, such as `sip:alice@example.com`, contains this text in
+    /// any case.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub search: Option<String>,
     /// Only bindings that were registered through this node.
     pub member: Option<NodeId>,
     /// Lists the proxied subscriptions instead, one in each entry.
@@ -30,7 +34,12 @@ impl UserFilter {
     pub fn matches(&self, user: &str) -> bool {
         let name = user.rsplit_once('@').map_or(user, |(name, _)| name);
         let wanted = self.user.as_ref();
+        let contains = |text: &String| {
+            let address = format!("sip:{user}").to_lowercase();
+            address.contains(&text.to_lowercase())
+        };
         wanted.is_none_or(|wanted| [user, bare_user(user), name].contains(&wanted.as_str()))
+            && self.search.as_ref().is_none_or(contains)
     }
 }
 

@@ -10,6 +10,8 @@ use callring_base::ids::{CallId, Version};
 use callring_base::reason::Reason;
 use serde::{Deserialize, Serialize};
 
+use super::timeline::CallEvent;
+
 /// Selects the calls to trace: those that match any field. The default matches none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -122,6 +124,8 @@ pub enum Step {
         /// The Call-IDs of the first leg and of the new one.
         call_ids: [String; 2],
     },
+    /// An event of the call's timeline.
+    Event(CallEvent),
     /// The call's latest webhook request got a 2xx response that cannot be used. The runtime
     /// reports it as a service error, and does not add it to the trace.
     InvalidResponse {

@@ -18,6 +18,8 @@ pub const DOCUMENT_MAX: usize = 64 * 1024;
 /// The size limit of a document's verbs in JSON, the form in which the call's record stores them.
 const STORED_MAX: usize = 24 * 1024;
 const DEPTH_MAX: usize = 16;
+/// The characters of a document that a syntax error quotes.
+const EXCERPT_CHARS: usize = 12;
 
 /// A verb or a noun. Its attributes are valid.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -208,6 +210,28 @@ impl Builder {
     }
 }
 
+/// Returns the column of a syntax error, and the text that follows it.
+fn place_of(text: &str, position: usize) -> String {
+    let (before, after) = text.split_at(text.floor_char_boundary(position));
+    let column = before
+        .chars()
+        .rev()
+        .take_while(|letter| *letter != '\n')
+        .count()
+        + 1;
+    // A document may read secret digits back.
+    let masked = |letter: char| if letter.is_ascii_digit() { '?' } else { letter };
+    let excerpt = after.lines().next().unwrap_or_default().chars();
+    let excerpt = String::from_iter(excerpt.take(EXCERPT_CHARS).map(masked));
+
+    let hint = if after.starts_with('&') {
+        "; write & as &amp;"
+    } else {
+        ""
+    };
+    format!(", in column {column} at `{excerpt}`{hint}")
+}
+
 /// Parses XML into its root element, and the warnings so far. An error begins with its line.
 fn parse_tree(text: &str) -> Result<(Element, Vec<String>), String> {
     let mut reader = Reader::from_str(text);
@@ -226,7 +250,7 @@ fn parse_tree(text: &str) -> Result<(Element, Vec<String>), String> {
 
         let event = reader
             .read_event()
-            .map_err(|error| format!("line {line}: {error}"))?;
+            .map_err(|error| format!("line {line}: {error}{}", place_of(text, position)))?;
         if matches!(event, Event::Eof) {
             break;
         }

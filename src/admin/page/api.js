@@ -26,6 +26,21 @@
  * @property {string | null} ended_by
  * @property {string} [method]
  * @property {string} [text]
+ * @property {string} [source_peer]
+ * @property {string} [destination_peer]
+ * @property {LegQuality[]} [quality]
+ */
+/** @typedef {{ packets?: number, loss_percent?: number, reported_loss_percent?: number, jitter_ms?: number, mos?: number }} DirectionQuality */
+/**
+ * @typedef {object} LegQuality
+ * @property {string} leg
+ * @property {string} [peer]
+ * @property {string} [codec]
+ * @property {number} [round_trip_ms]
+ * @property {DirectionQuality} sent
+ * @property {DirectionQuality} received
+ * @property {boolean} one_way
+ * @property {string[]} problems
  */
 /** @typedef {{ remote: string, status: number, why: string }} Leg */
 /**
@@ -50,15 +65,28 @@
  *   | { step: 'redial', number: number, stage: string, server: string | null }
  *   | { step: 'yielded' | 'told_to_hang_up' | 'flow_lost' }} Step
  */
-/** @typedef {{ at_us: number, member: string, boot: number, serial: number, message?: Message, step?: Step, end?: End }} Entry */
-/** @typedef {{ calls: { key: string, entries: Entry[] }[], more: boolean, unreachable: string[] }} Trace */
+/**
+ * @typedef {{ kind: 'routed', route: string }
+ *   | { kind: 'dialled', target: string, peer: string | null }
+ *   | { kind: 'skipped', target: string, peer: string }
+ *   | { kind: 'response', remote: string | null, status: number | null }
+ *   | { kind: 'answered' }
+ *   | { kind: 'hold', is_outgoing: boolean, is_held: boolean }
+ *   | { kind: 'transfer', method: string, by: string, to: string, status: number }
+ *   | { kind: 'hung_up', is_outgoing: boolean }
+ *   | { kind: 'webhook', event: string, commands: string[], took_ms: number }
+ *   | { kind: 'prompt', name: string | null }} CallEvent
+ */
+/** @typedef {{ at_us: number, member: string, text: string, count: number }} CallError */
+/** @typedef {{ at_us: number, member: string, boot: number, serial: number, message?: Message, step?: Step, event?: CallEvent, end?: End }} Entry */
+/** @typedef {{ calls: { key: string, entries: Entry[], errors?: CallError[] }[], more: boolean, unreachable: string[] }} Trace */
 /** @typedef {Record<string, { text: string, is_failure: boolean } | undefined>} Reasons */
 
 /** How long the node may take to respond. */
 export const SILENCE_MS = 10000
 
 /** An error response of the admin API. */
-class ApiError extends Error {
+export class ApiError extends Error {
   /**
    * @param {string} message
    * @param {number} status

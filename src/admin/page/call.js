@@ -1,9 +1,11 @@
-// The details of one call or rejected request: its outcome or its current state, and its ladder.
+// The details of one call or rejected request: its outcome or its current state, its audio quality
+// and its ladder.
 
 import { SILENCE_MS, ask, get, getReasons, nullOn } from './api.js'
 import { badge, duration, faint, h, localTime, missingMembers, number, prose, span } from './dom.js'
 import { ladder } from './ladder.js'
 import { finalEntry, outcome } from './outcomes.js'
+import { qualityTable } from './quality.js'
 
 /** @typedef {import('./api.js').End} End */
 /** @typedef {import('./api.js').Reasons} Reasons */
@@ -21,6 +23,7 @@ import { finalEntry, outcome } from './outcomes.js'
  * @property {string[]} dialogs
  * @property {{ member: string, version: number }[]} copies
  * @property {{ leg: string, state: string, member: string, url: string }[]} [streams]
+ * @property {import('./api.js').LegQuality[]} [quality]
  * @property {string} app_state
  * @property {{ left_ms: number }[]} timers
  * @property {{ name: string }[]} tasks
@@ -72,7 +75,7 @@ const internalFacts = call => ({
 const endedFacts = ({ at_us, member, end }, reasons) => ({
   Reason: outcome(end, reasons), 'Ended by': end.ended_by, From: end.parties[0], To: end.parties[1],
   Time: `${localTime(at_us)} on ${member}${end.method ? '' : `, after ${duration(end.duration_ms)}`}`,
-  Legs: end.legs.map(leg => `${leg.remote}, ${leg.status ? `status ${leg.status}` : 'no final status'}`).join('\n'),
+  Legs: end.legs.filter(leg => leg.remote !== '0.0.0.0:0').map(leg => `${leg.remote}, ${leg.status ? `status ${leg.status}` : 'no final status'}`).join('\n'),
   'Call-ID': end.call_id, Application: end.app, Takeovers: end.takeovers
 })
 
@@ -85,7 +88,7 @@ const factList = facts => h('dl', {}, Object.entries(facts).flatMap(([name, fact
  * @param {End | undefined} end
  */
 function howToTrace(key, end) {
-  const inferred = end ? 'The dashed lines show only how each leg ended. ' : ''
+  const inferred = end ? 'The dashed lines follow from the timeline. ' : ''
   if (isReadOnly()) {
     return `${inferred}A read-only token cannot fetch SIP messages, because they contain credentials. If this was traced, sign in with a full token to see them.`
   }
@@ -121,20 +124,23 @@ export async function callDetail({ key }) {
   if (!key) return []
   const [trace, reasons] = await Promise.all([getTrace(key), getReasons()])
   const entries = trace.calls.flatMap(one => one.entries), last = finalEntry(entries)
+  const errors = trace.calls.flatMap(one => one.errors ?? [])
   // A rejected request may belong to a call that is still active.
   /** @type {ActiveCall | null} */
   const active = last && !last.end.method ? null : await get(`calls/${encodeURIComponent(key)}`).catch(nullOn(404))
   const ended = active ? undefined : last
   const title = h('h2', {}, ended?.end.method ? `Rejected ${ended.end.method} ` : 'Call ', h('code', {}, key))
-  if (!active && !entries.length) {
+  if (!active && !entries.length && !errors.length) {
     return [title, faint('No member has a record of this call any more. Search the log for its key.'), missingMembers(trace.unreachable)]
   }
   const facts = active ? activeFacts(active) : ended ? endedFacts(ended, reasons) : {}
   const internals = active && h('details', { id: 'internals' }, h('summary', {}, 'Dialogs and application state'), factList(internalFacts(active)))
   const hasMessages = entries.some(one => one.message)
   const hint = hasMessages ? 'Click a message to read it.' : howToTrace(key, ended?.end)
+  const errorCount = errors.length ? badge('down', `${errors.length}; see the ladder`) : null
   const callId = active?.call_id || ended?.end.call_id
-  return [title, h('div', { class: 'facts' }, factList(facts)), h('div', { class: 'flow' }, ladder(entries, callId, active), faint(prose(hint)),
+  const quality = qualityTable(active?.quality ?? ended?.end.quality)
+  return [title, quality, h('div', { class: 'facts' }, factList({ ...facts, Errors: errorCount })), h('div', { class: 'flow' }, ladder(entries, errors, callId, active), faint(prose(hint)),
     hasMessages ? pcapButton(key) : null,
     trace.more ? faint('The trace is too large, so its oldest messages are missing.') : null, missingMembers(trace.unreachable)), internals]
 }

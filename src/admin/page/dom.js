@@ -17,7 +17,7 @@ const escapeControls = text => text.replace(CONTROLS, one => `\\u{${one.charCode
  * @returns {Element}
  */
 export function h(tag, attributes, ...children) {
-  const node = /^(svg|g|path|polyline|text|title)$/.test(tag)
+  const node = /^(svg|g|path|polyline|rect|text|title)$/.test(tag)
     ? document.createElementNS('http://www.w3.org/2000/svg', tag) : document.createElement(tag)
   for (const name in attributes) node.setAttribute(name, String(attributes[name]))
   node.append(...children.flat().map(child => child instanceof Node ? child : escapeControls(String(child ?? ''))))

@@ -3,6 +3,8 @@
 
 import { duration, faint, h, localTime } from './dom.js'
 
+/** @typedef {import('./api.js').CallError} CallError */
+/** @typedef {import('./api.js').CallEvent} CallEvent */
 /** @typedef {import('./api.js').End} End */
 /** @typedef {import('./api.js').Entry} Entry */
 /** @typedef {import('./api.js').Leg} Leg */
@@ -48,6 +50,39 @@ function describeStep(step) {
 }
 
 /**
+ * Returns what an event of the timeline was, unless it is a SIP message.
+ * @param {CallEvent} event
+ */
+function describeEvent(event) {
+  switch (event.kind) {
+    case 'routed': return `matched route ${event.route}`
+    case 'skipped': return `did not dial ${event.target}, because peer ${event.peer} is down or at a limit`
+    case 'transfer': return `${event.method} transfer by ${event.by} to ${event.to}: ${event.status}`
+    case 'prompt': return `played ${event.name ?? 'spoken text'}`
+    case 'webhook': return `sent ${event.event} to the application, which took ${duration(event.took_ms)}: ${event.commands.join(', ') || 'no command'}`
+    default: return null
+  }
+}
+
+/**
+ * Returns the SIP message that an event of the timeline stands for, with its remote party.
+ * @param {CallEvent} event
+ * @returns {[Side, Direction, string, string] | null}
+ */
+function messageOfEvent(event) {
+  const side = 'is_outgoing' in event && event.is_outgoing ? 'callee' : 'caller'
+  switch (event.kind) {
+    case 'dialled': return ['callee', 'sent', 'INVITE', event.peer ? `${event.target} (${event.peer})` : event.target]
+    case 'response':
+      return ['callee', event.status ? 'received' : 'none', event.status ? `${event.status} (INVITE)` : 'no final response', event.remote ?? 'the callee']
+    case 'answered': return ['caller', 'sent', '200 (INVITE)', 'the caller']
+    case 'hold': return [side, 'received', event.is_held ? 'hold' : 'resume', `the ${side}`]
+    case 'hung_up': return [side, 'received', 'BYE', `the ${side}`]
+    default: return null
+  }
+}
+
+/**
  * Returns the message that ended a leg. If none is known, it returns how the leg ended.
  * @param {Leg} leg
  * @param {End} end
@@ -87,10 +122,35 @@ function arrow(entry, side, direction, title, remote, transport) {
 }
 
 /**
- * @param {Entry} entry
+ * @param {Origin} origin
  * @param {string} text
  */
-const note = (entry, text) => h('div', { class: 'rung' }, clock(entry), h('p', { class: 'note' }, `${entry.member} ${text}`))
+const note = (origin, text, tone = '') => h('div', { class: 'rung' }, clock(origin), h('p', { class: `note ${tone}` }, `${origin.member} ${text}`))
+
+/**
+ * Draws a message that was not recorded, but follows from the timeline.
+ * @param {Origin} origin
+ * @param {[Side, Direction, string, string]} message
+ */
+const inferredRow = (origin, message) => h('div', { class: 'rung inferred' }, arrow(origin, ...message))
+
+/** @param {CallError} error */
+const errorRow = error => note(error, `reported${error.count > 1 ? ` ${error.count} times` : ''} that ${error.text}`, 'bad')
+
+/**
+ * Draws the caller's INVITE, if the first event shows that there was one.
+ * @param {Entry[]} entries
+ */
+function inviteRow(entries) {
+  const first = entries.find(one => one.event)
+  const kind = first?.event?.kind === 'webhook' ? first.event.event : first?.event?.kind
+  if (!first || !['routed', 'answered', 'incoming'].includes(kind ?? '')) return []
+
+  const last = entries.find(one => one.end && !one.end.method)
+  const at_us = Math.min(first.at_us, last?.end ? last.at_us - 1000 * last.end.duration_ms : Infinity)
+  const row = inferredRow({ member: first.member, at_us }, ['caller', 'received', 'INVITE', last?.end?.legs[0]?.remote ?? 'the caller'])
+  return [{ at_us, row }]
+}
 
 /**
  * @param {Entry} entry
@@ -108,11 +168,17 @@ function messageRow(entry, { sent, title, transport, remote, sip }, side) {
  * Draws how each leg ended, the cause before its consequence.
  * @param {Entry} entry
  * @param {End} end
+ * @param {CallEvent[]} events Those that are drawn already.
  */
-function legRows(entry, end) {
-  const legs = end.legs.map((leg, at) => {
+function legRows(entry, end, events) {
+  /** @param {Leg} leg */
+  const isDrawn = leg => events.some(event => event.kind === 'response'
+    ? leg.why === 'rejected' && event.remote === leg.remote && event.status === leg.status && leg.status !== 487
+    : event.kind === 'hung_up' && leg.why === 'the peer hung up')
+  const legs = end.legs.flatMap((leg, at) => {
+    if (isDrawn(leg) || leg.remote === '0.0.0.0:0') return []
     const [direction, title] = describeLeg(leg, end)
-    return { direction, row: h('div', { class: 'rung inferred' }, arrow(entry, at ? 'callee' : 'caller', direction, title, leg.remote)) }
+    return { direction, row: inferredRow(entry, [at ? 'callee' : 'caller', direction, title, leg.remote]) }
   })
   return legs.sort((a, b) => Number(a.direction === 'sent') - Number(b.direction === 'sent')).map(one => one.row)
 }
@@ -124,7 +190,7 @@ function legRows(entry, end) {
 const dialogRows = ({ owner, dialogs }) => dialogs.flatMap(dialog => {
   const [, direction, state, remote] = dialog.match(/^(\w+), (\w+);.*?; target \S* at ([^\s;]+)/) ?? []
   const side = direction === 'incoming' ? 'caller' : 'callee'
-  return remote ? h('div', { class: 'rung inferred' }, arrow({ member: owner }, side, 'none', `dialog ${state}`, remote)) : []
+  return remote ? inferredRow({ member: owner }, [side, 'none', `dialog ${state}`, remote]) : []
 })
 
 /** @param {End} end */
@@ -135,19 +201,30 @@ function describeEnd({ method, reason, ended_by }) {
 
 /**
  * @param {Entry[]} entries In time order.
+ * @param {CallError[]} errors
  * @param {string | undefined} callId The Call-ID of the first leg, which is drawn on the left.
  * @param {ActiveLegs | null} active The call, unless it has ended.
  */
-export function ladder(entries, callId, active) {
+export function ladder(entries, errors, callId, active) {
   const messages = entries.flatMap(one => one.message ?? [])
   const callerId = callId ?? messages[0]?.call_id
-  const rows = entries.flatMap(entry => {
-    const { message, step, end } = entry
-    if (message) return messageRow(entry, message, message.call_id === callerId ? 'caller' : 'callee')
-    if (end) return [...messages.length ? [] : legRows(entry, end), note(entry, describeEnd(end))]
-    const text = step && describeStep(step)
-    return text ? note(entry, text) : []
-  })
+  const events = entries.flatMap(one => one.event ?? [])
+  /** @param {Entry} entry */
+  function rowsOf(entry) {
+    const { message, step, event, end } = entry
+    if (message) return [messageRow(entry, message, message.call_id === callerId ? 'caller' : 'callee')]
+    if (end) return [...messages.length ? [] : legRows(entry, end, events), note(entry, describeEnd(end))]
+    const inferred = event && !messages.length && messageOfEvent(event)
+    if (inferred) return [inferredRow(entry, inferred)]
+    const text = step ? describeStep(step) : event && describeEvent(event)
+    return text ? [note(entry, text)] : []
+  }
+
+  const rows = [
+    ...messages.length ? [] : inviteRow(entries),
+    ...entries.flatMap(entry => rowsOf(entry).map(row => ({ at_us: entry.at_us, row }))),
+    ...errors.map(error => ({ at_us: error.at_us, row: errorRow(error) }))
+  ].sort((a, b) => a.at_us - b.at_us).map(one => one.row)
   if (active && !messages.length) rows.push(...dialogRows(active))
   if (!rows.length) return []
   const head = h('div', { class: 'rung head' }, ['Caller', 'callring', 'Callee'].map(name => h('b', {}, name)))

@@ -1,26 +1,23 @@
-// The lists of calls that have ended and of requests that were rejected, with their reason codes.
+// The lists of calls that have failed and of requests that were rejected, with their reason codes.
 
-import { get, getReasons } from './api.js'
-import { badge, duration, faint, h, link, localTime, missingMembers, prose, table } from './dom.js'
+import { get } from './api.js'
+import { badge, faint, h, link, localTime, missingMembers, prose, table } from './dom.js'
 
 /** @typedef {import('./api.js').End} End */
 /** @typedef {import('./api.js').Entry} Entry */
 /** @typedef {import('./api.js').Failure} Failure */
 /** @typedef {import('./api.js').Reasons} Reasons */
-/** @typedef {import('./api.js').Trace} Trace */
 
 /** The most that the API returns. */
 const LIMIT = 100
 /** The rows of each list on the overview, until the user asks for all. */
 const ROWS = 8
-/** The largest `last_s`. With that parameter, the members skip the costly search of active calls. */
-const ANY_AGE_S = String(2 ** 32 - 1)
 
 /** @param {number} us */
-const time = us => h('time', {}, localTime(us).slice(5))
+export const time = us => h('time', {}, localTime(us).slice(5))
 
 /** @param {string} uri */
-const party = uri => uri.replace(/^sip:/, '') || '–'
+export const party = uri => uri.replace(/^sip:/, '') || '–'
 
 /**
  * Returns the entry with the call's end. Without one, it returns the latest rejected request.
@@ -68,7 +65,7 @@ function failureTable(failures, none, showAll) {
   const all = failures.length < LIMIT ? `Show all ${failures.length}` : `Show the latest ${LIMIT}`
   return [table(rows, none, {
     Time: one => [link(time(one.at_us), { key: one.key }), one.count > 1 ? faint(`${one.count} times`) : null],
-    From: one => [party(one.from), faint(one.source)],
+    From: one => [party(one.from), faint(one.source.replace(/^0\.0\.0\.0:0$/, ''))],
     To: one => party(one.to),
     Status: one => [one.status || '–', one.is_call ? null : faint(one.method)],
     Reason: one => [badge('down', one.reason), faint(prose(one.text))],
@@ -86,25 +83,6 @@ export async function failureList({ all }) {
     h('div', { id: 'rejected-requests' }, h('h2', {}, 'Recent rejected requests'),
       failureTable(failures.filter(one => !one.is_call), 'No rejected requests.', Boolean(all))),
     missingMembers(unreachable),
-    faint('Click a row for its ladder diagram. Each member keeps its failures in memory until it stops; older ones are in the log.')
+    faint('Click a row for its ladder diagram. The Calls panel searches all ended calls.')
   ]
-}
-
-/** @param {{ number?: string }} query */
-export async function pastCallList({ number }) {
-  if (!number) return [faint('Search for a number or URI to find its ended calls and rejected requests.')]
-  const limits = { limit: String(LIMIT), last_s: ANY_AGE_S }
-  /** @type {[Reasons, Trace, Trace]} */
-  const [reasons, ...traces] = await Promise.all([getReasons(), get('why', { from: number, ...limits }), get('why', { to: number, ...limits })])
-  const calls = new Map(traces.flatMap(one => one.calls).map(call => [call.key, finalEntry(call.entries)]))
-  const rows = [...calls].flatMap(([key, entry]) => entry ? [{ key, ...entry }] : []).sort((a, b) => b.at_us - a.at_us)
-  const isTruncated = traces.some(one => one.calls.length === LIMIT)
-  return [table(rows, 'Nothing found. Each member keeps its last few thousand calls until it stops; older ones are in the log.', {
-    Time: one => link(time(one.at_us), { key: one.key, number }),
-    From: ({ end }) => [party(end.parties[0]), faint(end.legs[0]?.remote)],
-    To: ({ end }) => party(end.parties[1]),
-    Status: ({ end }) => [end.legs[0]?.status || '–', faint(end.method ?? duration(end.duration_ms))],
-    Reason: ({ end }) => outcome(end, reasons),
-    'Ended by': ({ end }) => end.ended_by ?? '–'
-  }), isTruncated ? faint('The list is truncated; narrow the search.') : null, missingMembers(traces[0].unreachable)]
 }

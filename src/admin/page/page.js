@@ -1,18 +1,22 @@
 // The page of a cluster. It only reads: a picture each second from v1/watch, and the list of the
 // panel that is open. Text never becomes markup, for callers choose much of it.
 
-import { SILENCE_MS, ask, get } from './api.js'
+import { ApiError, SILENCE_MS, ask, get, getReasons } from './api.js'
 import { callDetail } from './call.js'
 import { badge, faint, h, link, mood, number, prose, span, table } from './dom.js'
-import { failureList, pastCallList } from './outcomes.js'
+import { failureList } from './outcomes.js'
+import { activityPlots } from './plots.js'
 import { roomList } from './rooms.js'
+import { activeCallList, pastCallList } from './search.js'
 import { trunkList } from './trunks.js'
 
 const $ = selector => document.querySelector(selector)
 const PANELS = [...document.querySelectorAll('nav a')]
 const SECONDS_KEPT = 120, NEWS_KEPT = 200, LIST_MS = 2000
+// A picture is due every second, and may wait a few more for a member that has failed.
+const OVERDUE_MS = 5000
 
-let picture, rates = new Map(), paused = false, listed = 0, nextList
+let picture, drawnAt, overdue, rates = new Map(), paused = false, listed = 0, nextList
 const history = [], news = []
 
 // ---- drawing ----
@@ -29,7 +33,13 @@ function patch(parent, children) {
   while (parent.childNodes.length > children.length) parent.lastChild.remove()
 }
 
-const show = (selector, ...children) => patch($(selector), [...h('div', {}, ...children).childNodes])
+// If the link with the focus moves to another row, the focus follows it.
+function show(selector, ...children) {
+  const parent = $(selector), focused = parent.contains(document.activeElement) && document.activeElement.href
+  patch(parent, [...h('div', {}, ...children).childNodes])
+  if (focused && document.activeElement.href !== focused) [...parent.querySelectorAll('a')].find(one => one.href === focused)?.focus({ preventScroll: true })
+}
+
 const calls = count => `${number(count)} call${count === 1 ? '' : 's'}`
 const sum = values => values.reduce((all, one) => all + one, 0)
 
@@ -73,6 +83,9 @@ function tile(name) {
 
 function draw() {
   const { status, members, engines, timeline } = picture
+  drawnAt = picture.at_ms
+  trouble('')
+  show('#peer-names', picture.peers.map(one => h('option', { value: one.name })))
   document.title = `${status.verdict} · ${status.cluster || status.name} · callring`
   show('#name', `${status.cluster || 'standalone'}, as seen from ${status.name}`)
   show('#verdict', badge(status.verdict))
@@ -124,6 +137,7 @@ function compare(old, now) {
 function take(next) {
   if (picture) compare(picture, next)
   picture = next
+  expectPicture()
   const all = name => rates.size ? sum([...rates.values()].map(one => one[name])) : NaN
   history.push({
     Calls: next.status.calls_owned, 'INVITEs per second': all('invites'), 'SIP messages per second': all('sipIn') + all('sipOut'),
@@ -140,10 +154,29 @@ function trouble(text) {
   document.body.classList.toggle('stale', Boolean(text))
 }
 
+// Replaces the verdict with `state`, because the data is no longer current.
+function showOutdated(state, text) {
+  const since = drawnAt ? ` The data shown is from ${new Date(drawnAt).toLocaleTimeString('sv')}.` : ''
+  trouble(text + since)
+  show('#verdict', badge(state))
+  show('#summary', h('h2', {}, 'The current state is unknown'))
+  $('#problems').dataset.verdict = 'degraded'
+  document.title = `${state} · callring`
+}
+
+function showNoResponse(reason) {
+  if (!paused) showOutdated('unknown', `This node does not respond (${reason}). Every other member serves the same page.`)
+}
+
+function expectPicture() {
+  clearTimeout(overdue)
+  overdue = setTimeout(showNoResponse, OVERDUE_MS, `no update for ${OVERDUE_MS / 1000} s`)
+}
+
 // By fetch: an EventSource can't show a token.
 async function watch() {
   const end = new AbortController(), giveUp = () => setTimeout(() => end.abort(), SILENCE_MS)
-  let silence = giveUp(), unread = ''
+  let silence = giveUp(), unread = '', hasPictures = false
   try {
     const reader = (await ask('watch', end.signal)).body.pipeThrough(new TextDecoderStream()).getReader()
     for (let part; !(part = await reader.read()).done;) {
@@ -152,19 +185,20 @@ async function watch() {
       const events = (unread + part.value).split('\n\n')
       unread = events.pop()
       for (const event of events) take(JSON.parse(event.slice('data: '.length)))
-      trouble('')
+      hasPictures = true
     }
     setTimeout(watch, 100)
   } catch (error) {
     if (error.status === 401) return askForToken(true, error.message)
-    const since = picture ? ` The data shown is from ${new Date(picture.at_ms).toLocaleTimeString('sv')}.` : ''
-    trouble(`This node does not respond (${error.message}).${since} Every other member serves the same page.`)
-    document.title = 'no response · callring'
-    setTimeout(watch, 1000)
+    // A healthy node also closes a connection at its age limit. Only the next attempt shows which it is.
+    if (!hasPictures) showNoResponse(error.status ? error.message : end.signal.aborted ? 'timeout' : 'no connection')
+    setTimeout(watch, hasPictures ? 100 : 1000)
   }
 }
 
 function askForToken(asks, reason = '') {
+  if (asks) clearTimeout(overdue)
+  else expectPicture()
   $('#login-reason').textContent = reason
   $('#login').hidden = !asks
   $('main').hidden = asks
@@ -176,20 +210,6 @@ function askForToken(asks, reason = '') {
 const gaps = answers => faint([
   answers.some(one => one.more) ? 'The list is truncated; narrow the search.' : '',
   ...[...new Set(answers.flatMap(answer => answer.unreachable))].map(name => `${name} did not respond.`)].join(' '))
-
-async function callList({ number: wanted, key: _, room: _room, ...filter }) {
-  const ends = wanted ? [{ from: wanted }, { to: wanted }] : [{}]
-  const answers = await Promise.all(ends.map(end => get('calls', { ...filter, ...end })))
-  const found = new Map(answers.flatMap(one => one.calls)
-    .filter(call => filter.state || call.state !== 'ending').map(call => [call.key, call]))
-  const only = Object.entries(filter).map(([name, value]) => faint(`Filter: ${name} is ${value}.`))
-  return [...only, table([...found.values()].sort((a, b) => a.age_s - b.age_s), 'No calls.', {
-    From: one => link(one.from || one.key, { ...place().query, key: one.key }), To: one => one.to,
-    State: one => badge(one.flow_lost ? 'connection lost' : one.state), Age: one => span(one.age_s), Application: one => one.app,
-    Legs: one => one.legs, Owner: one => one.owner, Replicas: one => one.replicas.join(' '),
-    ...[...found.values()].some(one => one.streams?.length) && { Stream: one => one.streams?.map(it => `${it.state} at ${it.member}`).join(', ') ?? '' }
-  }), gaps(answers)]
-}
 
 async function phoneList(query) {
   const answer = await get('registrations', query)
@@ -213,41 +233,62 @@ function place() {
   return { name: panel.hash.slice(1), query: Object.fromEntries(new URLSearchParams(query)) }
 }
 
+// Returns what replaces a list that could not be renewed. If the node does not respond, the last list stays under the banner.
+function failedList(error, isNewQuery) {
+  if (error instanceof ApiError) return badge('down', error.message)
+  const isNetworkError = error instanceof TypeError || error instanceof DOMException
+  return isNetworkError && !isNewQuery ? null : badge('down', `This list could not be loaded (${error.message}).`)
+}
+
 // A list may cost members a walk through all they have: the longer it took, the later it is renewed.
 async function list(isAsked) {
   const { name, query } = place(), turn = ++listed, began = performance.now()
   const lists = {
-    overview: { '#trunks': trunkList, '#failures': failureList }, peers: { '#peer-list': trunkList },
-    calls: { '#call': callDetail, '#call-list': callList, '#rooms': roomList, '#past-calls': pastCallList },
+    overview: { '#activity': activityPlots, '#trunks': trunkList, '#failures': failureList }, peers: { '#peer-list': trunkList },
+    calls: { '#call': callDetail, '#call-list': activeCallList, '#rooms': roomList, '#past-calls': pastCallList },
     registrations: { '#phones': phoneList, '#subscriptions': subscriptionList }
   }[name]
   const isWanted = !$('main').hidden && (isAsked || !paused && !document.hidden)
   clearTimeout(nextList)
   await Promise.all(Object.entries(isWanted && lists || {}).map(async ([selector, make]) => {
-    const made = await make(query).catch(error => badge('down', error.message))
-    if (turn === listed) show(selector, made)
+    const made = await make(query).catch(error => failedList(error, isAsked))
+    if (turn === listed && made) show(selector, made)
   }))
   if (turn === listed) nextList = setTimeout(list, Math.max(LIST_MS, 10 * (performance.now() - began)))
 }
 
 // ---- hands ----
 
-function go() {
+async function go() {
   const { name, query } = place()
   for (const one of PANELS) one.setAttribute('aria-current', one.hash === `#${name}`)
   for (const one of document.querySelectorAll('section')) one.hidden = one.dataset.panel !== name
   for (const one of document.querySelectorAll('section input')) one.value = query[one.name] ?? ''
   if ($('#call').dataset.key !== query.key) show('#call')
   $('#call').dataset.key = query.key
-  if (!query.all) scrollTo(0, 0)
-  list(true)
+  const target = query.key ? null : query.room ? $('#rooms') : query.before ? $('#past-calls') : null
+  if (!query.all && !target) scrollTo(0, 0)
+  await list(true)
+  target?.parentElement.scrollIntoView()
+}
+
+function search(form) {
+  const criteria = Object.fromEntries([...new FormData(form)].map(([name, value]) => [name, value.trim()]).filter(([, value]) => value))
+  const query = /^[0-9a-f]{32}$/.test(criteria.number) ? { key: criteria.number } : criteria
+  location.assign(`#${place().name}?${new URLSearchParams(query)}`)
+}
+
+function togglePause() {
+  $('#pause').setAttribute('aria-pressed', paused = !paused)
+  if (paused) showOutdated('paused', 'The page is paused.')
+  else showOutdated('unknown', 'The page is waiting for the next update.')
 }
 
 addEventListener('hashchange', go)
 addEventListener('submit', event => {
   event.preventDefault()
   const input = event.target.elements[0], value = input.value.trim()
-  if (input.name !== 'token') return location.assign(`#${place().name}?${new URLSearchParams(value && { [input.name]: value })}`)
+  if (input.name !== 'token') return search(event.target)
   sessionStorage.token = value
   input.value = ''
   askForToken(false)
@@ -264,18 +305,21 @@ addEventListener('keydown', event => {
   $('section:not([hidden]) input').select()
 })
 addEventListener('click', ({ target }) => {
+  if (target.dataset.href) location.assign(target.dataset.href)
   if (!target.closest('a') && getSelection().isCollapsed) target.closest('.call-rows tr')?.querySelector('a')?.click()
 })
 $('#sign-out').addEventListener('click', () => {
   delete sessionStorage.token
   location.reload()
 })
-$('#pause').addEventListener('click', () => $('#pause').setAttribute('aria-pressed', paused = !paused))
+$('#pause').addEventListener('click', togglePause)
 $('#theme').addEventListener('click', () => {
   const isDark = localStorage.theme ? localStorage.theme === 'dark' : matchMedia('(prefers-color-scheme: dark)').matches
   $('html').dataset.theme = localStorage.theme = isDark ? 'light' : 'dark'
 })
 $('html').dataset.theme = localStorage.theme ?? ''
 $('#sign-out').hidden = !sessionStorage.token
+getReasons().then(reasons => show('#reason-codes', Object.keys(reasons).map(value => h('option', { value }))))
 go()
+expectPicture()
 watch()

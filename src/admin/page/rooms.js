@@ -1,6 +1,6 @@
 // The table of conference rooms, and the participants of some of them.
 
-import { get } from './api.js'
+import { get, nullOn } from './api.js'
 import { badge, faint, h, link, missingMembers, number, span, table } from './dom.js'
 
 /** @typedef {{ call: string, leg: string, muted: boolean, hold: boolean, bot: boolean, coach: { call: string, leg: string } | null }} Participant */
@@ -20,6 +20,25 @@ import { badge, faint, h, link, missingMembers, number, span, table } from './do
 
 // The participants of each room cost a request to every member.
 const DETAILED_MAX = 5
+/** The participants whose parties are requested in one refresh. */
+const LOOKUPS_MAX = 10
+
+/**
+ * The From and To of the listed participants' calls, by key.
+ * @type {Map<string, string>}
+ */
+let partiesByCall = new Map()
+
+/** @param {Room[]} rooms */
+async function lookUpParties(rooms) {
+  const keys = new Set(rooms.flatMap(room => room.participants ?? []).map(one => one.call))
+  partiesByCall = new Map([...partiesByCall].filter(([key]) => keys.has(key)))
+  const missing = [...keys].filter(key => !partiesByCall.has(key)).slice(0, LOOKUPS_MAX)
+  await Promise.all(missing.map(async key => {
+    const call = await get(`calls/${key}`).catch(nullOn(404))
+    if (call) partiesByCall.set(key, `${call.from} → ${call.to}`)
+  }))
+}
 
 /** @param {Room} room */
 function recordingState({ recorded, recording_paused, started }) {
@@ -37,7 +56,7 @@ function participantState({ muted, hold, bot }) {
 const participantList = room => h('div', { class: 'participants' },
   h('h3', {}, `${room.name} (${room.app})`),
   table(room.participants ?? [], 'No participants.', {
-    Call: ({ call }) => link(call, { key: call }),
+    Call: ({ call }) => link(partiesByCall.get(call) ?? call, { key: call }),
     Leg: ({ leg }) => leg,
     State: participantState,
     Coaches: ({ coach }) => coach && link(`${coach.leg} of ${coach.call.slice(0, 8)}`, { key: coach.call })
@@ -51,6 +70,7 @@ export async function roomList({ room: selected }) {
   const detailed = names.includes(selected) ? [selected] : names.slice(0, DETAILED_MAX)
   /** @type {Rooms[]} */
   const details = await Promise.all(detailed.map(name => get('conferences', { name })))
+  await lookUpParties(details.flatMap(detail => detail.conferences))
 
   return [
     table(conferences, 'No conference rooms.', {

@@ -3,13 +3,14 @@
 import { get } from './api.js'
 import { badge, faint, h, link, missingMembers, number, span, table } from './dom.js'
 
-/** @typedef {{ name: string, state: string, calls: number, max_calls: number | null, up: string[], down: string[] }} Peer */
+/** @typedef {{ name: string, state: string, calls: number, max_calls: number | null, answered_ms: number | null, up: string[], down: string[] }} Peer */
 /** @typedef {{ name: string, owner: string | null, state: string, left_s: number | null, next_s: number | null, error: string | null }} Duty */
 /** @typedef {{ peer: string, address: string, calls: number, draining: boolean }} Server */
 
 /** @param {Peer} peer */
-function optionsState({ state, up, down }) {
+function optionsState({ state, answered_ms, up, down }) {
   if (state === 'unasked') return h('span', { class: 'faint' }, 'not monitored')
+  if (state === 'up' && answered_ms === null) return [badge('unknown'), faint(`no response yet from ${up.join(', ')}`)]
   const addresses = [up.length && `reachable: ${up.join(', ')}`, down.length && `unreachable: ${down.join(', ')}`]
   return [badge(state, state === 'partly' ? 'partly up' : state), faint(addresses.filter(Boolean).join(' · '))]
 }

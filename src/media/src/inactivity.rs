@@ -4,7 +4,7 @@
 //! This task queries the engine for the time of each endpoint's last packet. It uses only the
 //! differences between those times, so the engine's clock need not agree with this node's. A call
 //! is queried when one of its endpoints could next have been silent for [`PROBE_AFTER`], so a call
-//! with media costs one query in nine seconds.
+//! with media costs one query in nine seconds. The same query samples the call's audio quality.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,8 +21,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::address_change::{AddressWatch, PacketCounts, relearn_command};
-use crate::engine::dtmf::UA_TAG;
 use crate::engine::health::{CallRole, role_for};
+use crate::engine::statistics::endpoint_of;
 use crate::engine::{Engine, Engines};
 use crate::line::lines::inner_tag;
 use crate::prompt::player::play_silence;
@@ -54,18 +54,6 @@ struct Activity {
     last_packet_s: u64,
     has_sent: bool,
     counts: PacketCounts,
-}
-
-fn endpoint_of(tag: &str) -> Option<MediaEndpoint> {
-    match tag.split_once('-') {
-        Some(("caller", _)) => Some(MediaEndpoint::Caller),
-        Some(("callee", _)) => Some(MediaEndpoint::Callee),
-        _ => tag
-            .strip_prefix(UA_TAG)?
-            .parse()
-            .ok()
-            .map(MediaEndpoint::Line),
-    }
 }
 
 /// Reads the response to a query. Of an endpoint's several tags, the most recently active counts.
@@ -190,6 +178,7 @@ impl Check {
             return now + PROBE_AFTER;
         };
 
+        self.engine.record_quality(self.key, &response);
         let all = read_activity(&response);
         self.call
             .timers

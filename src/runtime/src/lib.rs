@@ -30,6 +30,9 @@ pub mod membership;
 pub mod node;
 mod peer_gossip;
 pub mod pki;
+#[cfg(feature = "server")]
+#[allow(missing_docs, reason = "internal")]
+pub mod quality;
 pub mod quic;
 mod readiness;
 mod routes;
@@ -41,6 +44,7 @@ pub mod store;
 pub mod tasks;
 #[cfg(test)]
 mod testing;
+pub mod timeline;
 pub mod udp;
 #[allow(missing_docs, reason = "internal")]
 pub mod util;

@@ -4,18 +4,32 @@
 //! phone in a second browser tab. The count is kept in the call's state, so a caller can hear that
 //! it continues after a failover.
 
+use std::sync::Arc;
+
+use axum::extract::State;
 use axum::routing::post;
 use axum::{Json, Router};
 use serde_json::{Value, json};
 
-use super::services::DOMAIN;
+use crate::admin::Client;
+use crate::admin::api::RegistrationsResponse;
 
 const MENU: &str = "Press 1 to count, 2 for a conference, or 3 to ring a second tab.";
 /// For how many seconds a caller in the room can press a key to leave it.
 const A_DAY_S: u32 = 86_400;
 
-/// Returns the new state and the commands for an event.
-fn respond(event: &Value, can_speak: bool) -> Value {
+/// Explains why the other tab was not connected, by the status of its INVITE.
+fn failure(name: &str, status: Option<u64>) -> String {
+    match status {
+        Some(486 | 600) => format!("{name} is busy. "),
+        Some(603) => format!("{name} has declined the call. "),
+        Some(408 | 487) => format!("{name} has not answered. "),
+        _ => format!("{name} cannot be reached. "),
+    }
+}
+
+/// Returns the new state and the commands for an event. `phones` are those that 3 can ring.
+fn respond(event: &Value, phones: &[String], can_speak: bool) -> Value {
     let text = |field| event[field].as_str().unwrap_or_default();
     let say = |words: &str| {
         if can_speak {
@@ -27,15 +41,11 @@ fn respond(event: &Value, can_speak: bool) -> Value {
     let collect_digit = |seconds: u32| json!({"collect": {"max": 1, "first_s": seconds}});
     let menu = |start: &str| vec![say(&format!("{start}{MENU}")), collect_digit(10)];
 
-    // The phone in the first tab is alice, and that in the second is bob.
-    let other = if text("from").starts_with("sip:bob@") {
-        "alice"
-    } else {
-        "bob"
-    };
-    let other = event["state"]["other"].as_str().unwrap_or(other);
+    let own = event["state"]["own"].as_str().unwrap_or(text("from"));
+    let other = phones.iter().find(|phone| *phone != own);
+    let dialled = event["state"]["dialled"].as_str().unwrap_or_default();
     let count = event["state"]["count"].as_u64().unwrap_or(0) + 1;
-    let mut state = json!({"other": other});
+    let mut state = json!({"own": own});
 
     // An empty `digits` means that the wait for a digit has timed out.
     let is_counting = count > 1;
@@ -50,13 +60,15 @@ fn respond(event: &Value, can_speak: bool) -> Value {
             let room = json!({"conference": {"name": "lobby"}});
             vec![say("Join from a second tab."), room, collect_digit(A_DAY_S)]
         }
-        ("digits", "3") => {
-            let to = format!("sip:{other}@{DOMAIN}");
+        ("digits", "3") if let Some(to) = other => {
+            let name = to.split([':', '@']).nth(1).unwrap_or_default();
+            state["dialled"] = json!(name);
             let dial = json!({"dial": {"to": to, "join": "caller", "ring_s": 30}});
-            vec![say(&format!("Calling {other}.")), dial]
+            vec![say(&format!("Calling {name}.")), dial]
         }
+        ("digits", "3") => menu("No other tab is open. "),
         ("digits", _) => menu(""),
-        ("failed", _) => menu(&format!("No tab with the name {other} has answered. ")),
+        ("failed", _) => menu(&failure(dialled, event["status"].as_u64())),
         _ => return json!({}),
     };
 
@@ -66,8 +78,45 @@ fn respond(event: &Value, can_speak: bool) -> Value {
     json!({"state": state, "do": commands})
 }
 
+/// Returns the addresses of the users that have a reachable phone, in alphabetical order.
+async fn reachable_phones(admin: &Client) -> Vec<String> {
+    let listed = admin.get_async::<RegistrationsResponse>("/v1/registrations");
+    let users = listed.await.into_iter().flat_map(|list| list.registrations);
+    users
+        .filter(|user| user.contacts.iter().any(|contact| contact.reachable))
+        .map(|user| user.aor)
+        .collect()
+}
+
 /// Returns the menu's route. If `can_speak` is false, each prompt is a beep.
-pub(super) fn routes(can_speak: bool) -> Router {
-    let handle = move |Json(event): Json<Value>| async move { Json(respond(&event, can_speak)) };
-    Router::new().route("/menu", post(handle))
+pub(super) fn routes(admin: Client, can_speak: bool) -> Router {
+    let handle = move |State(admin): State<Arc<Client>>, Json(event): Json<Value>| async move {
+        let phones = match event["digits"] == "3" {
+            true => reachable_phones(&admin).await,
+            false => Vec::new(),
+        };
+        Json(respond(&event, &phones, can_speak))
+    };
+    let router = Router::new().route("/menu", post(handle));
+    router.with_state(Arc::new(admin))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_tab_is_called_by_its_current_name_and_its_failure_is_explained() {
+        let phones = ["sip:alice@dev.test", "sip:zoe@dev.test"].map(String::from);
+        let press = json!({"event": "digits", "digits": "3", "state": {"own": phones[0]}});
+        let first_words = |response: &Value| response["do"][0]["say"].to_string();
+        assert!(first_words(&respond(&press, &phones[..1], true)).contains("No other tab"));
+
+        let dialling = respond(&press, &phones, true);
+        assert_eq!(dialling["do"][1]["dial"]["to"], phones[1]);
+        for (status, words) in [(486, "is busy"), (603, "has declined"), (408, "has not")] {
+            let failed = json!({"event": "failed", "status": status, "state": dialling["state"]});
+            assert!(first_words(&respond(&failed, &[], true)).contains(&format!("zoe {words}")));
+        }
+    }
 }

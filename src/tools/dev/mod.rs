@@ -267,7 +267,7 @@ fn serve(
     let sip = nodes.start()?;
     let routes = page::routes(&nodes, &journal, args.shown_url())?
         .merge(services::routes(args.recordings.clone(), journal.clone()))
-        .merge(menu::routes(can_speak));
+        .merge(menu::routes(nodes.admin()?, can_speak));
     services::start(listener, routes)?;
     args.print_addresses(&addresses, sip);
 

@@ -21,6 +21,9 @@ use crate::admin::{Client, ClientError};
 use crate::tools::cluster::await_members;
 use crate::tools::process::{NodeProcess, ProcessSet, READY_TIMEOUT, callring_node};
 
+/// The log target that has the first error of every call at the level `debug`.
+const SERVICE_ERRORS_TARGET: &str = "callring_runtime::service_errors";
+
 const EDGE: &str = "edge";
 /// The time in which the calls of a cluster send their BYEs and save their recordings.
 const HANG_UP_TIME: Duration = Duration::from_secs(1);
@@ -172,7 +175,9 @@ impl Nodes {
 
         let mut command = callring_node(&std::env::current_exe()?);
         command.args(["--log-format", "json"]);
-        let level = format!("warn,callring::refused=info,{EXCHANGE_TARGET}=trace");
+        let level = format!(
+            "warn,callring::refused=info,{SERVICE_ERRORS_TARGET}=debug,{EXCHANGE_TARGET}=trace"
+        );
         let node = Node {
             process: NodeProcess::start(
                 &self.processes,

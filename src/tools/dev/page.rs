@@ -24,13 +24,14 @@ use super::{relay, takeover};
 use crate::admin::web_ui::{POLICY, StaticFile, serve_files};
 use crate::admin::{Client, ClientError};
 
-const FILES: [StaticFile; 9] = [
+const FILES: [StaticFile; 10] = [
     StaticFile::new("/", "html", include_str!("page/index.html")),
     StaticFile::new("/dev.css", "css", include_str!("page/dev.css")),
     StaticFile::new("/dev.js", "javascript", include_str!("page/dev.js")),
     StaticFile::new("/audio.js", "javascript", include_str!("page/audio.js")),
     StaticFile::new("/http.js", "javascript", include_str!("page/http.js")),
     StaticFile::new("/phone.js", "javascript", include_str!("page/phone.js")),
+    StaticFile::new("/ring.js", "javascript", include_str!("page/ring.js")),
     StaticFile::new("/sip.js", "javascript", include_str!("page/sip.js")),
     StaticFile::new(
         "/admin/page/page.css",
@@ -78,9 +79,11 @@ async fn digest(Json(challenge): Json<Challenge>) -> Json<String> {
 /// Returns the calls, registrations and nodes that the page shows.
 async fn cluster(State(page): State<Arc<Page>>) -> Result<Json<Value>, HttpError> {
     let query = |path| page.admin.get_async::<Value>(path);
-    let (calls, phones) =
-        tokio::try_join!(query("/v1/calls?limit=200"), query("/v1/registrations"))
-            .map_err(|error| HttpError(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
+    let (calls, phones) = tokio::try_join!(
+        query("/v1/calls?limit=200&running=true"),
+        query("/v1/registrations")
+    )
+    .map_err(|error| HttpError(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
 
     Ok(Json(json!({
         "calls": calls["calls"],

@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use crate::Destination;
 use crate::RemoteApp;
 use crate::RemoteApps;
+use crate::call_history;
 use crate::concurrency_limit::NextTry;
 use crate::health::{AttemptOutcome, FailureKind, RetryHistory, STRIKES};
 use crate::locked;
@@ -66,12 +67,14 @@ pub(crate) async fn deliver_event(
     task: TaskRun,
 ) -> Result<Vec<u8>, BoxError> {
     let call = task.key;
-    let delivery: EventDelivery = postcard::from_bytes(&task.task.payload)?;
+    let began = Instant::now();
+    let mut delivery: EventDelivery = postcard::from_bytes(&task.task.payload)?;
     drop(task);
 
     let app = apps.app(&delivery.app).ok_or("no such application")?;
     // The event `over` is the CDR, which may have a destination of its own.
     let cdr_destination = if delivery.event == "over" {
+        call_history::add_quality(&mut delivery.body, call, &app.quality);
         app.cdr.as_ref()
     } else {
         None
@@ -130,6 +133,7 @@ pub(crate) async fn deliver_event(
 
     locked(&app.delivery_counters).record_outcome(&outcome);
     log_exchange(app, call, &delivery, &outcome);
+    call_history::add_response(app, call, &delivery, &outcome, began.elapsed());
     apps.publish(app, call, &delivery, &outcome);
 
     let clock_ms = u64::try_from(wall().as_millis()).unwrap_or_default();
@@ -165,6 +169,7 @@ fn log_exchange(
         target: EXCHANGE_TARGET,
         key = %call,
         event,
+        is_twiml = app.twiml.is_some(),
         body = body.map(|json| app.without_passwords(json)).as_deref(),
         response = response.map(|json| app.without_passwords(json)).as_deref(),
         "event delivered"

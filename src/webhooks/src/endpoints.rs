@@ -13,6 +13,7 @@ use hyper::Response;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use crate::EXCHANGE_TARGET;
 use crate::RESPONSE_BYTES_MAX;
 use crate::deliver::DeliveryRun;
 use crate::health::{AttemptOutcome, CircuitBreaker, FailureKind, RetryHistory};
@@ -23,8 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The longest Retry-After that is honoured.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
 
-/// The failure reason for the status 500, if the application has `retry_errors = false`.
-const HANDLER_FAILED: &str = "HTTP status 500; see the output of the application";
+/// The characters of the body of a 500 that its failure reason quotes.
+const QUOTED_CHARS_MAX: usize = 300;
 
 /// Equivalent webhook URLs, in order of preference.
 pub(crate) struct Endpoints {
@@ -106,7 +107,12 @@ impl Endpoints {
         let headers = [
             ("content-type", "application/json"),
             ("idempotency-key", &delivery.id),
+            ("callring-debug", "1"),
         ];
+        // As under `callring dev`. The client libraries then name a handler's exception.
+        let is_debugging = !application.config.retries_errors
+            && tracing::enabled!(target: EXCHANGE_TARGET, tracing::Level::TRACE);
+        let headers = &headers[..headers.len() - usize::from(!is_debugging)];
         let settings = &application.config.settings;
         let client = &application.outlet;
 
@@ -119,7 +125,7 @@ impl Endpoints {
             is_resent = true;
             run.body().into()
         };
-        let sent = client.post_each(url, &headers, body, RESPONSE_BYTES_MAX);
+        let sent = client.post_each(url, headers, body, RESPONSE_BYTES_MAX);
         let result = timeout(settings.timeout, Box::pin(sent)).await;
 
         let mut pause = None;
@@ -135,7 +141,7 @@ impl Endpoints {
                 has_handler_failed =
                     response.status().as_u16() == 500 && !application.config.retries_errors;
                 if has_handler_failed {
-                    AttemptOutcome::PermanentFailure(HANDLER_FAILED.to_owned())
+                    AttemptOutcome::PermanentFailure(handler_failure(response.body()))
                 } else {
                     classify_response(&response)
                 }
@@ -174,6 +180,16 @@ impl Endpoints {
         }
 
         attempt
+    }
+}
+
+/// Returns the failure reason for the status 500, if the application has `retry_errors = false`.
+fn handler_failure(body: &[u8]) -> String {
+    let body = String::from_utf8_lossy(body);
+    let start = String::from_iter(body.chars().take(QUOTED_CHARS_MAX));
+    match Vec::from_iter(start.split_whitespace()).join(" ") {
+        text if text.is_empty() => "HTTP status 500; see the output of the application".to_owned(),
+        text => format!("HTTP status 500: {}", Escaped(&text)),
     }
 }
 

@@ -17,6 +17,7 @@
 mod agent;
 pub mod audio;
 mod bot_url;
+mod call_history;
 mod cluster_sync;
 mod concurrency_limit;
 mod conference;
@@ -54,6 +55,7 @@ use callring_apps::remote::task_payloads::{
 use callring_proto::base::ids::CallId;
 use callring_runtime::http::Url;
 use callring_runtime::node::Node;
+use callring_runtime::quality::QualityLedger;
 use callring_runtime::service_errors::{Service, ServiceErrors, ServiceKind};
 use callring_runtime::tasks::Tasks;
 use callring_runtime::util::{Bulkhead, BulkheadLimits, Bulkheads, locked};
@@ -118,6 +120,7 @@ pub struct RemoteApp {
     /// The HTTP client for its URLs.
     pub outlet: WebhookClient,
     pub errors: ServiceErrors,
+    quality: QualityLedger,
     pub twiml: Option<Twiml>,
     /// The destination of all events, except those for `cdr`.
     events: Destination,
@@ -160,6 +163,7 @@ impl RemoteApp {
             twiml: twiml.transpose()?,
             outlet,
             errors: tasks.errors().clone(),
+            quality: tasks.quality().clone(),
             events: destination(&config.urls),
             cdr: config
                 .cdr

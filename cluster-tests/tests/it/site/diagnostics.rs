@@ -13,6 +13,25 @@ scenarios! {
     "capture-bounded" => capture_stops_at_its_size_limit,
     "test-call" => test_call_logs_in_survives_failover_and_reports_failures,
 
+    mod rtpengine {
+        "history-timeline" => timeline_and_one_way_audio_outlast_a_restart_of_all_nodes,
+        "history-application" => webhook_call_has_its_events_and_quality_but_no_digits,
+    }
+
+    mod long {
+        mod chromium {
+            "history-page" => page_stays_truthful_over_tls_under_steady_traffic,
+        }
+
+        mod rtpengine {
+            mod baresip {
+                mod firewall {
+                    "history-loss" => lossy_leg_and_direction_are_named_after_a_restart,
+                }
+            }
+        }
+    }
+
     mod sngrep {
         "trace-ladder" => trace_shows_both_legs_across_failover,
     }

@@ -67,7 +67,7 @@ pub(super) fn on_invite(
 
     let source = call.source();
     call.state.parties.caller = Party::from_request(router, invite, source);
-    if call.context().has_cdr
+    if call.context().reports_route
         && let Some(name) = router.route_name(invite, source)
     {
         call.push_command(Command::NameRoute(name));

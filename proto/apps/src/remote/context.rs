@@ -341,6 +341,11 @@ impl EventContext<'_> {
     /// and the core restarts the tasks.
     fn on_adopted(&mut self) {
         self.legs().on_adopted();
+        for party_id in self.state.parties.ids() {
+            if self.state.parties[party_id].leg.is_some() {
+                self.legs().name_media(party_id);
+            }
+        }
         self.repeat_lookups();
         if let Some(in_flight) = &mut self.state.events.in_flight {
             in_flight.on_adopted();

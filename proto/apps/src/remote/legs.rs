@@ -8,6 +8,7 @@
 //! `reconcile_requests` send the messages afterwards.
 
 use bytes::Bytes;
+use callring_app::inactivity::MediaEndpoint;
 use callring_app::{
     Call, Command, EndCause, HangupOptions, Leg, Message, Method, RedialStage, Reply, RequestId,
 };
@@ -144,6 +145,17 @@ impl<'a> Legs<'a> {
         if let Some(party_id) = self.respond_to_caller(reply) {
             self.parties[party_id].cdr.status = status;
             self.end_party(party_id, "rejected");
+        }
+    }
+
+    /// Reports the name and the peer of a party's line, which label its audio quality.
+    pub(super) fn name_media(&mut self, party_id: PartyId) {
+        let party = &self.parties[party_id];
+        if self.settings.media {
+            let endpoint = MediaEndpoint::Line(party.line);
+            let name = party.name().to_owned();
+            let command = Command::NameMedia(endpoint, name, party.cdr.peer.clone());
+            self.call.push_command(command);
         }
     }
 

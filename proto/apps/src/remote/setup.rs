@@ -165,6 +165,7 @@ impl LegSetup<'_> {
             headers: headers_by_name(fields),
         };
         self.legs.queue_event(PartyId::FIRST, &event);
+        self.legs.name_media(PartyId::FIRST);
     }
 
     /// Adds the party of a `dial` command. [`Self::reconcile`] starts to dial it.
@@ -560,6 +561,7 @@ impl LegSetup<'_> {
             _ => AppEvent::Answered { status, to },
         };
 
+        legs.name_media(party_id);
         legs.on_sdp_answer(party_id, answer);
         if !legs.parties[party_id].is_successor {
             legs.queue_event(party_id, &event);

@@ -24,7 +24,7 @@ use callring_sip::locator::Sealer;
 use super::CallRunner;
 use super::dial::Resolution;
 use super::requests::DEFER_TIMEOUT;
-use crate::io::{Output, Step};
+use crate::io::{CallEvent, Output, Step};
 use crate::shard::call_state::InstantCount;
 use crate::shard::common::truncate_text;
 use crate::shard::registrar::{keep_best_binding_per_ua, request_bindings};
@@ -57,6 +57,10 @@ impl CallRunner<'_> {
             let ages = self.ages(now);
             let call = &mut *self.call;
             call.accounting.on_event(&call.sip, leg, &event, ages);
+            self.add_app_event_to_timeline(leg, &event);
+            if let Event::Ended { cause, .. } = &event {
+                self.keep_unanswered_caller(leg, *cause);
+            }
 
             let mut commands = self.invoke_app(leg, event, now).into_iter();
             while let Some((leg, command)) = commands.next() {
@@ -110,7 +114,7 @@ impl CallRunner<'_> {
             user: call.user.as_deref(),
             sealer: &self.cx.ids.sealer,
             started: call.started,
-            has_cdr: call.accounting.cdr.is_some(),
+            reports_route: call.accounting.cdr.is_some() || self.cx.tracer.rules.is_some(),
             owner: self.cx.node.me(),
             now,
         };
@@ -215,6 +219,7 @@ impl CallRunner<'_> {
             Command::Dial(mut dial) => {
                 let peer = peer_assigned_by(id, later);
                 call.accounting.on_dial(id, &dial);
+                self.add_dial_to_timeline(id, &dial, peer);
                 return Some((id, self.dialer().dial(id, &mut dial, peer, now)?));
             }
             // After a takeover, the application keeps a received request pending.
@@ -229,20 +234,31 @@ impl CallRunner<'_> {
                 call.sip.hang_up_all();
             }
             Command::Explain(status, outcome) => call.accounting.note_cause(status, outcome),
-            Command::NameRoute(name) => {
+            Command::NameRoute(route) => {
                 if let Some(cdr) = &mut call.accounting.cdr {
-                    cdr.route = Some(truncate_text(&name));
+                    cdr.route = Some(truncate_text(&route));
                 }
+                self.add_to_timeline(CallEvent::Routed { route });
             }
+            Command::NameMedia(endpoint, name, peer) => {
+                self.add_to_timeline(CallEvent::MediaNamed {
+                    endpoint,
+                    name,
+                    peer,
+                });
+            }
+            Command::SkipTarget(skipped) => self.on_skipped_target(&skipped.dial, skipped.peer),
             Command::ReleaseCdr => {
                 if let Some(cdr) = &mut call.accounting.cdr {
                     cdr.is_released = true;
                 }
             }
             Command::ContinueCall => call.accounting.continue_on(id),
-            Command::Transfer(transfer) => call
-                .accounting
-                .on_transfer(*transfer, now.since(call.started)),
+            Command::Transfer(transfer) => {
+                self.add_transfer_to_timeline(&transfer);
+                let age = now.since(self.call.started);
+                self.call.accounting.on_transfer(*transfer, age);
+            }
             Command::InvalidResponse(error) => {
                 self.cx
                     .trace_step(self.key, Step::InvalidResponse { error });

@@ -4,15 +4,18 @@
 //! waits at the gate, like any other output, until that record is replicated. Each later owner
 //! submits it again until the record shows that all sinks have confirmed it (PROTOCOL.md rule 33).
 
+use callring_app::Dial;
 use callring_base::cdr::Cdr;
 use callring_base::reason::{EndedBy, Reason};
-use callring_base::time::{Instant, millis};
+use callring_base::time::{Duration, Instant, millis};
+use callring_sip::effect::{EndCause, LegId};
 use callring_sip::leg::Leg;
 
 use super::CallRunner;
-use crate::io::{CallEnd, Output};
+use super::timeline::shown_uri;
+use crate::io::{CallEnd, CallEvent, Output};
 use crate::shard::call_state::remote_party;
-use crate::shard::call_state::{CallAges, Delivery, from_and_to, uri_of};
+use crate::shard::call_state::{CallAges, Delivery, LegSummary, MainLegEnd, uri_of};
 use crate::shard::cdr_queue::sink_bits;
 use crate::shard::common::QueuedCdr;
 
@@ -132,7 +135,8 @@ impl CallRunner<'_> {
     /// Counts a call that has ended, and emits [`Output::CallEnded`].
     pub(crate) fn report_end(&mut self, now: Instant) {
         let age_ms = self.age_ms(now);
-        let outcome = self.call.accounting.close(&self.call.sip, age_ms).outcome;
+        let main_end = self.call.accounting.close(&self.call.sip, age_ms);
+        let outcome = main_end.outcome;
         self.cx.stats.count_ended(outcome);
 
         let first = self.call.sip.first();
@@ -151,30 +155,104 @@ impl CallRunner<'_> {
             return;
         };
 
-        let dialog = first.dialog();
-        let (from, to) = from_and_to(dialog);
-        let callees = self.call.sip.legs().skip(1);
+        let end = self.summarise(cause, main_end, now);
+        self.cx.outbox.push(Output::CallEnded(Box::new(end)));
+    }
+
+    fn summarise(&mut self, cause: EndCause, main_end: MainLegEnd, now: Instant) -> CallEnd {
+        let call = &mut *self.call;
+        let age = now.since(call.started);
+        let has_dialog = !call.sip.first().dialog().call_id.is_empty();
+        let substitute = call.first_leg.take();
+        // A skipped target is of no interest if a later one was dialled.
+        let substitute = substitute.filter(|first| first.id.is_some() || !has_dialog);
+        let is_caller_removed = substitute
+            .as_ref()
+            .and_then(|first| first.id)
+            .is_some_and(|id| id != call.sip.first_id());
+        let first = match substitute {
+            Some(first) => *first,
+            None => LegSummary::of(call.sip.first_id(), call.sip.first(), cause),
+        };
+
+        let callees = call.sip.legs().skip(usize::from(!is_caller_removed));
         // Report the callee that has answered, or else the last one.
         let callee = callees.max_by_key(|(_, leg)| leg.status().is_some_and(|status| status < 300));
+        let peer_of = |id: LegId| {
+            let mut peers = call.peers.iter().chain(&call.ended_peers);
+            peers.find_map(|(leg, peer)| (*leg == id).then(|| peer.clone()))
+        };
+        // A call that is rejected on arrival has not counted towards its peer.
+        let peer_at_source = || {
+            let source = self.cx.peers.source(first.remote.ip());
+            self.cx.apps.peer(source).map(str::to_owned)
+        };
+        let source_peer = first.id.and_then(|id| peer_of(id).or_else(peer_at_source));
 
-        let end = CallEnd {
+        let duration = if is_caller_removed {
+            Duration::from_millis(main_end.at_ms.into()).min(age)
+        } else {
+            age
+        };
+        CallEnd {
             key: self.key,
-            call_id: dialog.call_id.clone(),
-            from: uri_of(from),
-            to: uri_of(to),
-            source: dialog.flow.remote,
+            call_id: first.call_id,
+            from: first.from,
+            to: first.to,
+            source: first.remote,
             destination: callee.and_then(|(_, leg)| leg.remote_address()),
-            user: self.call.user.as_deref().map(|(_, user)| user.clone()),
-            app: self.call.app.name().to_owned(),
-            status: first.status().unwrap_or(0),
-            outcome,
-            why: cause.as_str(),
+            target: callee.map(|(_, leg)| uri_of(&leg.dialog().remote_uri)),
+            source_peer,
+            destination_peer: callee.and_then(|(id, _)| peer_of(id)),
+            user: call.user.as_deref().map(|(_, user)| user.clone()),
+            app: call.app.name().to_owned(),
+            status: first.status,
+            outcome: main_end.outcome,
+            why: first.cause.as_str(),
             callee: callee
                 .and_then(|(_, leg)| Some((leg.status().unwrap_or(0), leg.ended()?.as_str()))),
-            duration: now.since(self.call.started),
+            duration,
+            delay: age.saturating_sub(duration),
+            is_answered: call.accounting.answered_ms.is_some(),
             owner: self.cx.node.view.name(self.cx.node.me().node),
             takeovers: self.takeovers(),
-        };
-        self.cx.outbox.push(Output::CallEnded(Box::new(end)));
+        }
+    }
+
+    /// Keeps the summary of a caller's leg that has ended without an answer. The leg may be removed
+    /// before the call ends, if a callee does not end its cancelled INVITE.
+    pub(super) fn keep_unanswered_caller(&mut self, id: LegId, cause: EndCause) {
+        let call = &mut *self.call;
+        let first = call.sip.first();
+        if call.accounting.answered_ms.is_none()
+            && call.lingering.is_none()
+            && id == call.sip.first_id()
+            && !first.is_outgoing()
+            && call.sip.ended().is_none()
+        {
+            call.first_leg = Some(Box::new(LegSummary::of(id, first, cause)));
+        }
+    }
+
+    /// Reports a target that is not dialled. If the call has had no leg, its end and its CDR name
+    /// that target.
+    pub(super) fn on_skipped_target(&mut self, dial: &Dial, peer: String) {
+        let call = &mut *self.call;
+        let placeholder = call.sip.first().dialog();
+        if placeholder.call_id.is_empty() && call.sip.legs().nth(1).is_none() {
+            call.accounting.on_skipped_target(dial, &peer);
+            call.first_leg = Some(Box::new(LegSummary {
+                id: None,
+                call_id: String::new(),
+                from: uri_of(&dial.from),
+                to: uri_of(&dial.to),
+                remote: placeholder.flow.remote,
+                status: 503,
+                cause: EndCause::Rejected,
+            }));
+        }
+
+        let target = shown_uri(&dial.target);
+        self.add_to_timeline(CallEvent::Skipped { target, peer });
     }
 }

@@ -17,6 +17,7 @@ mod record;
 mod requests;
 mod server_probe;
 mod task_outcome;
+mod timeline;
 
 use bytes::Bytes;
 use callring_app::internal_dialog::is_internal;
@@ -39,6 +40,7 @@ pub(crate) use self::task_outcome::RetryRoom;
 use super::call_state::{ActiveCall, InstantCount};
 use super::common::{GatedOutput, Trigger, earliest};
 use super::context::ShardContext;
+use crate::io::CallEvent;
 
 /// The maximum number of iterations in one run of a call. Each sends a message or delivers an
 /// event.
@@ -249,7 +251,9 @@ impl CallRunner<'_> {
         let is_request = outgoing.class == Class::Request;
         if outgoing.class == Class::Answer {
             let age_ms = self.age_ms(now);
-            self.call.accounting.on_response_sent(leg, age_ms);
+            if self.call.accounting.on_response_sent(leg, age_ms) {
+                self.add_to_timeline(CallEvent::Answered);
+            }
         }
 
         if let Some(leg) = self.call.sip.leg_mut(leg) {

@@ -345,6 +345,25 @@ impl Accounting {
         }
     }
 
+    /// Notes a target that is not dialled. The CDR reports it until a leg is started.
+    pub(crate) fn on_skipped_target(&mut self, dial: &Dial, peer: &str) {
+        if let Some(cdr) = &mut self.cdr {
+            let parties = CdrLeg {
+                from: truncate_text(&uri_of(&dial.from)),
+                to: truncate_text(&uri_of(&dial.to)),
+                uri: Some(truncate_text(&dial.target)),
+                peer: Some(truncate_text(peer)),
+                ..CdrLeg::default()
+            };
+            cdr.outgoing = vec![OutgoingLeg {
+                id: LegId::NONE,
+                answered: false,
+                ended: true,
+                parties,
+            }];
+        }
+    }
+
     /// Notes that a failed TLS handshake has ended a leg. That leg's event follows at once.
     pub(crate) fn on_tls_failure(&mut self) {
         self.has_tls_failure = true;
@@ -514,7 +533,8 @@ impl Accounting {
 
     /// Notes that a final response leaves on leg `id`. The answer counts from then if it was held
     /// for long, as during a stall. The next version of the record contains the correction.
-    pub(crate) fn on_response_sent(&mut self, id: LegId, age_ms: u32) {
+    /// Returns whether the response answers the caller.
+    pub(crate) fn on_response_sent(&mut self, id: LegId, age_ms: u32) -> bool {
         let is_answer = self.main == Some(id) && std::mem::take(&mut self.is_answer_held);
         if let Some(answered_ms) = &mut self.answered_ms
             && is_answer
@@ -523,6 +543,7 @@ impl Accounting {
         {
             *answered_ms = age_ms;
         }
+        is_answer
     }
 
     /// Adopts the time of an answer that another owner of the call has sent during a partition, if

@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::fmt;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use callring_app::{
@@ -15,7 +16,7 @@ use callring_base::task::{TaskOrigin, TaskRun};
 use callring_base::time::{Duration, Instant};
 use callring_sip::call::SipCall;
 use callring_sip::dialog::{Dialog, DialogRole, DialogState};
-use callring_sip::effect::{LegId, RequestId};
+use callring_sip::effect::{EndCause, LegId, RequestId};
 use callring_sip::header::NameAddr;
 use callring_sip::leg::Leg;
 use callring_sip::message::Message;
@@ -45,6 +46,9 @@ pub(crate) struct ActiveCall {
     pub(crate) tasks: Tasks,
     pub(crate) started: Instant,
     pub(crate) accounting: Accounting,
+    /// Replaces the first leg in the report of the call's end, because that leg may be removed by
+    /// then or was never started. Not replicated.
+    pub(crate) first_leg: Option<Box<LegSummary>>,
     /// Set if the call may outlive its legs.
     pub(crate) lingering: Option<Box<Lingering>>,
     /// Local CSeq numbers start above this, because a previous owner may have used the numbers up
@@ -95,6 +99,35 @@ pub(crate) struct ActiveCall {
     /// The legs whose probe has just finished.
     pub(crate) probe_results: Vec<(LegId, ProbeResult)>,
     pub(crate) liveness_probes: super::LivenessProbes,
+}
+
+/// What the report of a call's end shows of its first leg.
+pub(crate) struct LegSummary {
+    /// `None` for a target that was not dialled.
+    pub(crate) id: Option<LegId>,
+    pub(crate) call_id: String,
+    pub(crate) from: String,
+    pub(crate) to: String,
+    pub(crate) remote: SocketAddr,
+    /// The final status of its INVITE, or 0.
+    pub(crate) status: u16,
+    pub(crate) cause: EndCause,
+}
+
+impl LegSummary {
+    pub(crate) fn of(id: LegId, leg: &Leg, cause: EndCause) -> Self {
+        let dialog = leg.dialog();
+        let (from, to) = from_and_to(dialog);
+        Self {
+            id: Some(id),
+            call_id: dialog.call_id.clone(),
+            from: uri_of(from),
+            to: uri_of(to),
+            remote: dialog.flow.remote,
+            status: leg.status().unwrap_or(0),
+            cause,
+        }
+    }
 }
 
 /// Counts repetitions during which no time has passed.
@@ -178,6 +211,7 @@ impl ActiveCall {
             tasks: Tasks::default(),
             started: now,
             accounting: Accounting::default(),
+            first_leg: None,
             cseq_floor: 0,
             postponed_until: None,
             pending_setup: None,

@@ -13,7 +13,8 @@ mod tasks;
 
 pub(crate) use self::accounting::{Accounting, CallAges, Delivery, MainLegEnd, remote_party};
 pub(crate) use self::active_call::{
-    ActiveCall, DeferredRequest, InstantCount, ProbeResult, UnreadableCall, from_and_to, uri_of,
+    ActiveCall, DeferredRequest, InstantCount, LegSummary, ProbeResult, UnreadableCall,
+    from_and_to, uri_of,
 };
 pub(crate) use self::anti_amplification::SendBudget;
 pub(crate) use self::index_entry::{IndexEntry, SourceHash};

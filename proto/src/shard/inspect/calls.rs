@@ -13,7 +13,7 @@ use callring_base::ids::{CallId, MemberId, NodeId};
 use callring_base::limits::T1_X64;
 use callring_base::sort::DynSort as _;
 use callring_base::time::{Instant, millis};
-use callring_cluster::wire::Record;
+use callring_cluster::wire::{Ending, Record};
 use callring_sip::dialog::{Dialog, DialogRole, DialogState};
 use callring_sip::effect::LegId;
 
@@ -45,6 +45,12 @@ impl Inspector<'_> {
             || cluster.records().is_successor_of(key)
             || listing_owners.is_some_and(|owners| cluster.records().is_unlisted_by(key, owners));
         is_listed.then_some(record.ballot.owner.node)
+    }
+
+    /// Returns whether the call's record shows that it has ended.
+    pub(crate) fn has_tombstone(&self, key: CallId) -> bool {
+        let record = self.cx.cluster.records().get(key);
+        record.is_some_and(|(record, _)| record.end != Ending::No)
     }
 
     /// Returns whether an ended call would have been purged by now, but for its tasks.

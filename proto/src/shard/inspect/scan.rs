@@ -18,7 +18,7 @@ use callring_cluster::Gauges;
 
 use super::calls::Inspector;
 use crate::io::{
-    CallFilter, CallSummary, ControlResponse, SEARCH_TIMEOUT, UserFilter, UserSummary,
+    CallFilter, CallSummary, ControlResponse, NumberSearch, SEARCH_TIMEOUT, UserFilter, UserSummary,
 };
 use crate::shard::calls::CallTable;
 use crate::shard::common::is_user;
@@ -87,6 +87,9 @@ impl ScanFilter for CallFilter {
     }
 
     fn may_match(&self, inspector: &Inspector<'_>, key: CallId) -> bool {
+        if self.running && inspector.has_tombstone(key) {
+            return false;
+        }
         let owner = inspector.owner_if_listed(key, self.listing_owners.as_deref());
         owner.is_some_and(|owner| self.owner.is_none_or(|wanted| wanted == owner))
     }
@@ -98,6 +101,16 @@ impl ScanFilter for CallFilter {
             .next();
         if text.is_some_and(|text| !inspector.may_contain(key, text)) {
             return None;
+        }
+
+        if let Some(search) = self.number.as_deref().map(NumberSearch::new) {
+            // A URI may have separators between the groups of digits, so only the last group is
+            // certain to be in the record.
+            let text = search.required_text();
+            let last_group = &text[text.floor_char_boundary(text.len().saturating_sub(4))..];
+            if !inspector.may_contain(key, last_group) {
+                return None;
+            }
         }
 
         // The call has ended, and is remembered only because an unreachable member may still run

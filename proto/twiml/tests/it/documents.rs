@@ -51,6 +51,10 @@ fn each_fault_is_reported_with_its_line() {
         ("<Say>", "line 2: "),
         ("<Say>&a;</Say>", "line 2: unknown entity &a;"),
         ("<Redirect a='&b'/>", "write & as &amp;"),
+        (
+            "<Say>Tom & 4 mice</Say>",
+            "in column 10 at `& ? mice</Sa`; write & as &amp;",
+        ),
         ("<Pay/>", "line 2: <Pay> is not supported"),
         ("<Gather input='speech'/>", "speech needs `stt_url`"),
         ("<Dial><Queue>a</Queue></Dial>", "<Queue> is not supported"),

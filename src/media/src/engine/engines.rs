@@ -15,11 +15,12 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use callring_proto::base::ids::CallId;
 use callring_runtime::node::Node;
+use callring_runtime::quality::QualityLedger;
 use callring_runtime::util::{Dscp, JoinSetExt as _, locked};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -144,6 +145,8 @@ pub struct Engine {
     /// The calls of all members, from the engine's last listing.
     pub(crate) last_listed_calls: Mutex<HashSet<CallId>>,
     pub(crate) dtmf: DtmfBuffer,
+    /// Receives the counters of the calls' endpoints.
+    pub(crate) quality: OnceLock<QualityLedger>,
     /// A long prompt is sent in several segments. These tasks send the segments after the first.
     pub(crate) feeds: Feeds,
     /// The pacing and the size of the datagrams that carry prompt segments.
@@ -177,6 +180,7 @@ impl Engine {
             inactivity_checked_calls: Mutex::default(),
             last_listed_calls: Mutex::default(),
             dtmf: DtmfBuffer::default(),
+            quality: OnceLock::new(),
             feeds: Feeds::default(),
             segment_path: SegmentPath::default(),
             deaths: AtomicU64::default(),

@@ -1,7 +1,7 @@
 //! The media engines (rtpengine), and their control over the ng protocol.
 //!
 //! `engines`, `ng`, `health` and `capacity` connect to the engines and monitor them. `session`
-//! sends the commands of one call, and `dtmf` receives its digits.
+//! sends the commands of one call, `dtmf` receives its digits, and `statistics` reads its counters.
 
 pub(crate) mod bencode;
 mod capacity;
@@ -19,6 +19,7 @@ pub(crate) mod rollover;
 pub(crate) mod sdp;
 pub(crate) mod segment_path;
 mod session;
+pub(crate) mod statistics;
 
 use std::hash::Hasher as _;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

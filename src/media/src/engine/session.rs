@@ -182,8 +182,14 @@ impl<'a> EngineSession<'a> {
         }
     }
 
+    /// Reads the counters of the call's endpoints, which are lost when those are deleted.
+    pub(crate) async fn sample_quality(&self) {
+        self.engine.sample_quality(self.key).await;
+    }
+
     /// Deletes the call on the engine after `after_s` seconds. Errors are ignored.
     pub async fn free(mut self, after_s: u32) {
+        self.sample_quality().await;
         locked(&self.engine.tracked_calls).remove(&self.key);
         let _ = self
             .request("delete", json!({"delete-delay": after_s}))

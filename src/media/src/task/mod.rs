@@ -20,10 +20,11 @@ use std::time::{Duration, Instant};
 use callring_apps::conference::{LEAVE_ROOM, StepVersion};
 use callring_apps::media_commands::{
     CONNECT_BOT, DELIVER_RECORDING, LOAD_PROMPT, LineId, MEDIA_STEP, MediaRequest, MediaResponse,
-    MediaStep, SILENCE, SpooledRecording, StepOptions, StepResult, StreamReport,
+    MediaStep, SAY_PREFIX, SILENCE, SpooledRecording, StepOptions, StepResult, StreamReport,
 };
 use callring_apps::speech::TRANSCRIBE;
 use callring_proto::app::{BoxError, TaskRun};
+use callring_proto::io::CallEvent;
 use callring_runtime::tasks::Tasks;
 use callring_runtime::util::DirectoryThreads;
 use callring_webhooks::{RemoteApp, RemoteApps};
@@ -61,6 +62,7 @@ struct MediaRunner {
 /// Adds the tasks of [`callring_apps::media_commands`] to `tasks`. The caller must pass other
 /// members' requests to [`Streams::serve`].
 pub fn add_media_tasks(tasks: Tasks, engines: &Engines, streams: &Arc<Streams>) -> Tasks {
+    engines.report_quality_to(tasks.quality());
     let apps = &streams.apps;
     let uploader = Arc::new(RecordingUploader::new(
         engines.clone(),
@@ -108,6 +110,14 @@ pub fn add_media_tasks(tasks: Tasks, engines: &Engines, streams: &Arc<Streams>) 
         .with(LEAVE_ROOM, leave_room)
         .with(MEDIA_STEP, move |run| runner.clone().run(run))
         .with(DELIVER_RECORDING, move |run| uploader.clone().run(run))
+}
+
+/// Masks the digits in a prompt's path. Prompts such as `4.wav` may read a secret number back.
+fn without_digits(name: &str) -> String {
+    let host_at = name.find("://").map(|at| at + "://".len());
+    let path_at = host_at.and_then(|at| Some(at + name[at..].find('/')?));
+    let (origin, path) = name.split_at(path_at.unwrap_or(0));
+    origin.to_owned() + &path.replace(|letter: char| letter.is_ascii_digit(), "#")
 }
 
 impl MediaRunner {
@@ -310,7 +320,9 @@ impl<'a> StepRun<'a> {
             MediaStep::Drop(line) => {
                 self.memo.digit_sequences.remove(&line);
                 self.memo.segmented_lines.remove(&line);
-                self.lines()?.remove(line).await?;
+                let mut lines = self.lines()?;
+                lines.session.sample_quality().await;
+                lines.remove(line).await?;
             }
             MediaStep::Free => {
                 if let Some(engine) = self.engine() {
@@ -376,9 +388,15 @@ impl<'a> StepRun<'a> {
             Err(reason) => Err(MediaError::Refused(reason)),
         };
 
+        let is_spoken = name.starts_with(SAY_PREFIX);
         let name = display_name(&app.config, name);
         match &result {
-            Ok(_) => app.prompt_started(&name),
+            Ok(_) => {
+                app.prompt_started(&name);
+                let name = (!is_spoken).then(|| without_digits(&name));
+                let event = CallEvent::Prompt { name };
+                app.errors.timelines().add(self.run.key, event);
+            }
             Err(MediaError::Refused(reason)) => app.prompt_failed(self.run.key, &name, reason),
             // A lost or full engine is not a fault of the prompt.
             Err(MediaError::Lost | MediaError::Full(_)) => {}

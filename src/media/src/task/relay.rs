@@ -363,10 +363,12 @@ async fn free(
         // The branch's ports would otherwise still forward to the caller.
         let tag = memo.callee_tag();
         let branch = json!({"from-tag": tag, "via-branch": tag, "delete-delay": 0});
+        session.sample_quality().await;
         session.request("delete", branch).await?;
     } else if memo.branch.is_some() {
         // After a transfer, the transferee would otherwise still get the transferor's audio.
         let pair = json!({"from-tag": memo.caller_tag(), "delete-delay": 0});
+        session.sample_quality().await;
         session.request("delete", pair).await?;
     }
 

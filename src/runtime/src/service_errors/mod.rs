@@ -20,11 +20,13 @@ use std::time::Duration;
 use callring_proto::base::ids::{CallId, KINDS};
 #[cfg(feature = "server")]
 use callring_proto::base::sort::DynSort as _;
+use callring_proto::io::CallEvent;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use self::service::printable;
 pub use self::service::{Service, ServiceKind};
+use crate::timeline::Timelines;
 use crate::util::{locked, wall};
 
 /// The maximum number of failing services. The one that failed longest ago makes room.
@@ -56,6 +58,8 @@ struct Shared {
     state: Mutex<State>,
     /// Whether `State::failing` has an entry, so that a success usually takes no lock.
     is_any_failing: AtomicBool,
+    /// Receives the first occurrence of each error of a call.
+    timelines: Timelines,
 }
 
 #[derive(Debug, Default)]
@@ -93,7 +97,6 @@ struct Outage {
 
 /// An error of a service that a call used, as `GET /v1/why` returns it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct CallError {
     /// The time of its first occurrence, in microseconds since 1970.
     pub at_us: u64,
@@ -164,7 +167,14 @@ impl State {
     }
 
     /// Records an error of a call. If the call has had the same one, only its count rises.
-    fn add_to_call(&mut self, call: CallId, service: &Service, text: String) {
+    /// Returns whether the error is new for the call.
+    fn add_to_call(
+        &mut self,
+        call: CallId,
+        service: &Service,
+        text: String,
+        to: &Timelines,
+    ) -> bool {
         let same = self
             .of_calls
             .iter_mut()
@@ -172,7 +182,7 @@ impl State {
             .find(|(key, error)| *key == call && error.text == text);
         if let Some((_, same)) = same {
             same.count = same.count.saturating_add(1);
-            return;
+            return false;
         }
 
         if self.of_calls.len() >= CALL_ERRORS_MAX {
@@ -186,7 +196,14 @@ impl State {
             text,
             count: 1,
         };
+        let event = CallEvent::Error {
+            service: error.service.clone(),
+            target: error.target.clone(),
+            text: error.text.clone(),
+        };
+        to.add(call, event);
         self.of_calls.push_back((call, error));
+        true
     }
 }
 
@@ -199,9 +216,9 @@ impl ServiceErrors {
         let mut state = locked(&self.0.state);
         let now = Instant::now();
         *state.totals.entry(service.kind).or_default() += 1;
-        if let Some(call) = call {
-            state.add_to_call(call, service, service.describe(&error));
-        }
+        let is_new_for_call = call.is_some_and(|call| {
+            state.add_to_call(call, service, service.describe(&error), self.timelines())
+        });
 
         let outage = state.outage(service, now);
         outage.errors += 1;
@@ -212,11 +229,14 @@ impl ServiceErrors {
         self.0.is_any_failing.store(true, Ordering::Relaxed);
         drop(state);
 
+        let key = call.map(tracing::field::display);
+        let text = service.describe(&error);
+        let service = service.kind.name();
         if is_logged {
-            let key = call.map(tracing::field::display);
-            let text = service.describe(&error);
-            let service = service.kind.name();
             tracing::warn!(service, key, errors, why = %text, "service error");
+        } else if is_new_for_call {
+            // `callring dev` shows the error of each call.
+            tracing::debug!(service, key, errors, why = %text, "service error");
         }
     }
 
@@ -287,7 +307,13 @@ impl ServiceErrors {
     /// Adds a problem that a call has already logged. Only `callring why` shows it.
     pub(crate) fn add_warning(&self, call: CallId, text: &str) {
         let service = Service::new(ServiceKind::Application, &"");
-        locked(&self.0.state).add_to_call(call, &service, printable(text, ERROR_CHARS_MAX));
+        let text = printable(text, ERROR_CHARS_MAX);
+        locked(&self.0.state).add_to_call(call, &service, text, self.timelines());
+    }
+
+    /// Returns the timelines of the node's calls, which also have their errors.
+    pub fn timelines(&self) -> &Timelines {
+        &self.0.timelines
     }
 
     /// Returns the purpose of a URL that a call posts to.

@@ -27,6 +27,15 @@ pub struct TraceEvent {
     pub seen: TraceEventKind,
 }
 
+impl TraceEvent {
+    /// Creates an event that happens now.
+    #[must_use]
+    pub fn now(key: CallId, seen: TraceEventKind) -> Self {
+        let at = SystemTime::now();
+        Self { at, key, seen }
+    }
+}
+
 /// The content of a [`TraceEvent`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -70,12 +79,7 @@ pub(crate) struct TraceTap {
 
 impl TraceTap {
     pub(crate) fn send(&self, key: CallId, kind: TraceEventKind) {
-        let event = TraceEvent {
-            at: SystemTime::now(),
-            key,
-            seen: kind,
-        };
-        if self.to.try_send(event).is_err() {
+        if self.to.try_send(TraceEvent::now(key, kind)).is_err() {
             self.counters.traces_dropped.increment();
         }
     }

@@ -16,6 +16,8 @@ use callring_proto::app::{BoxError, HttpRequest, TaskRun};
 use callring_proto::base::sort::DynSort as _;
 
 use crate::http::{Client, SharedHttpSettings};
+#[cfg(feature = "server")]
+use crate::quality::QualityLedger;
 use crate::service_errors::{Service, ServiceErrors, ServiceKind};
 use crate::util::{BulkheadLimits, Bulkheads};
 
@@ -39,6 +41,8 @@ pub struct Tasks {
     fenced: Vec<&'static str>,
     errors: ServiceErrors,
     http: SharedHttpSettings,
+    #[cfg(feature = "server")]
+    quality: QualityLedger,
 }
 
 impl Tasks {
@@ -148,6 +152,13 @@ impl Tasks {
     #[doc(hidden)]
     pub const fn errors(&self) -> &ServiceErrors {
         &self.errors
+    }
+
+    /// Returns the audio quality of the calls of the node that runs these tasks.
+    #[cfg(feature = "server")]
+    #[doc(hidden)]
+    pub const fn quality(&self) -> &QualityLedger {
+        &self.quality
     }
 
     /// Returns the HTTP settings of the node that runs these tasks.

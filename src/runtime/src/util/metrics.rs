@@ -85,21 +85,39 @@ impl MetricsWriter {
         histogram: &Histogram,
         unit: impl Fn(u64) -> String,
     ) {
-        self.head(name, help, "histogram");
+        self.start_histogram(name, help);
+        self.buckets(&[], histogram, unit);
+    }
 
+    /// Starts a histogram, to which [`Self::buckets`] then adds.
+    pub fn start_histogram(&mut self, name: &'static str, help: &str) {
+        self.head(name, help, "histogram");
+    }
+
+    /// Writes the samples of the current histogram that have these labels.
+    pub fn buckets(
+        &mut self,
+        labels: &[(&str, &str)],
+        histogram: &Histogram,
+        unit: impl Fn(u64) -> String,
+    ) {
         // Prometheus buckets are cumulative.
         let mut count = 0;
         for (bound, within) in histogram.bounds.iter().zip(&histogram.counts) {
             count += within;
-            self.line("_bucket", &[("le", &unit(*bound))], count);
+            self.line(
+                "_bucket",
+                &[labels, &[("le", &unit(*bound))]].concat(),
+                count,
+            );
         }
 
         let beyond = histogram.counts.get(histogram.bounds.len()).unwrap_or(&0);
         count += beyond;
-        self.line("_bucket", &[("le", "+Inf")], count);
+        self.line("_bucket", &[labels, &[("le", "+Inf")]].concat(), count);
 
-        self.line("_sum", &[], unit(histogram.sum));
-        self.line("_count", &[], count);
+        self.line("_sum", labels, unit(histogram.sum));
+        self.line("_count", labels, count);
     }
 }
 

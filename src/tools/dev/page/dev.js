@@ -3,6 +3,7 @@
 import { badge, h } from '../../../admin/page/dom.js'
 import { ask } from './http.js'
 import { Phone } from './phone.js'
+import { setRinging } from './ring.js'
 
 /** @typedef {{run: number, served: string, domain: string, websocket: string, admin: string}} Settings */
 /** @typedef {{number: number, at_ms: number, title: string, text: string}} Entry */
@@ -24,6 +25,10 @@ let name = ''
 let releaseName = () => {}
 let lastEntry = 0
 let shownCluster = ''
+/** Whether the journal shows its newest line, until the user scrolls up. */
+let isFollowing = true
+/** The call whose owner was killed last. */
+let killedCall = ''
 
 /** @param {string} id */
 const element = id => /** @type {HTMLElement} */ (document.getElementById(id))
@@ -65,6 +70,8 @@ function showPhone(status) {
   document.title = `${isRinging ? 'Incoming call for ' : ''}${name} – callring dev`
   element('start').textContent = isRinging ? 'Answer' : 'Call'
   element('start').ariaDisabled = String(!phone.isRegistered || Boolean(phone.call) && !isRinging)
+  element('hang-up').textContent = isRinging ? 'Reject' : 'Hang up'
+  setRinging(isRinging)
   element('hang-up').ariaDisabled = String(!phone.call)
   input('name').readOnly = input('number').readOnly = Boolean(phone.call)
 }
@@ -102,6 +109,7 @@ function press(key) {
 function toggleMute() {
   phone.setMuted(!phone.isMuted)
   element('mute').ariaPressed = String(phone.isMuted)
+  element('mute').textContent = phone.isMuted ? 'Unmute' : 'Mute'
 }
 
 function bindControls() {
@@ -125,6 +133,14 @@ function bindControls() {
     if (KEYS.includes(key)) press(key)
     else if (key === 'm') toggleMute()
   })
+  // Scrolling by the script, and a change of the list's height, never move it up.
+  let lastTop = 0
+  element('journal').addEventListener('scroll', () => {
+    const { scrollTop, clientHeight, scrollHeight } = element('journal')
+    const isAtEnd = scrollTop + clientHeight >= scrollHeight - 30
+    isFollowing = isAtEnd || isFollowing && scrollTop >= lastTop
+    lastTop = scrollTop
+  })
   addEventListener('pagehide', () => phone.close())
 }
 
@@ -142,7 +158,6 @@ async function updateJournal() {
   element('calls').hidden = false
 
   const list = element('journal')
-  const isAtEnd = list.scrollTop + list.clientHeight >= list.scrollHeight - 30
   for (const { number, at_ms: time, title, text } of entries) {
     const clock = new Date(time).toTimeString().slice(0, 8)
     list.append(h('li', { 'data-title': title }, h('time', {}, clock), h('b', {}, title), h('span', {}, text)))
@@ -150,7 +165,7 @@ async function updateJournal() {
     lastEntry = number
   }
   while (list.children.length > ENTRIES_MAX) list.firstElementChild?.remove()
-  if (isAtEnd && entries.length) list.scrollTop = list.scrollHeight
+  if (isFollowing) list.scrollTop = list.scrollHeight
 }
 
 /**
@@ -163,6 +178,7 @@ function callRow({ key, from, owner, replicas }, { isCluster, isBusy }) {
 
   const button = h('button', { id: `kill-${key}`, 'aria-disabled': isBusy }, 'Kill the owner')
   button.addEventListener('click', () => {
+    killedCall = key
     ask(`/calls/${key}/kill-owner`, {}).catch(error => show('takeover', error.message))
   })
   const copies = ['Owner ', h('b', { class: 'owner' }, owner), `, replicas ${replicas.join(', ') || 'none'}`]
@@ -181,8 +197,14 @@ async function updateCluster() {
   element('standalone').hidden = isCluster
   element('nodes').replaceChildren(...nodes.map(node => node.up ? badge('up', node.name) : badge('down', `${node.name} is down`)))
 
-  // Rows are replaced only when they change, so that no click or focus is lost.
-  const rows = calls.filter(call => call.state !== 'ending').map(call => callRow(call, { isCluster, isBusy }))
+  if (!isBusy && killedCall && !calls.some(call => call.key === killedCall && call.state !== 'legless')) {
+    killedCall = ''
+    show('takeover', '')
+  }
+
+  // A call without legs only waits to deliver its last events. Rows are replaced only when they
+  // change, so that no click or focus is lost.
+  const rows = calls.filter(call => call.state !== 'legless').map(call => callRow(call, { isCluster, isBusy }))
   const shown = `${isBusy} ${rows.map(row => row.textContent)}`
   if (shown === shownCluster) return
   const focused = document.activeElement?.id ?? ''
@@ -199,6 +221,7 @@ async function repeat(update, intervalMs) {
   await update().catch(error => {
     const hasStopped = error instanceof TypeError
     element('calls').hidden = hasStopped
+    if (hasStopped || update === updateCluster) element('nodes').replaceChildren(badge('unknown', 'nodes unknown'))
     show('trouble', hasStopped ? 'callring dev has stopped. Start it again, and this page continues.' : error.message)
   })
   setTimeout(repeat, intervalMs, update, intervalMs)

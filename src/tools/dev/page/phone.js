@@ -205,8 +205,8 @@ export class Phone {
 
     if (call.stage === 'up') this.#connection.send(call.dialog.request('BYE'))
     else if (call.invite && call.stage === 'calling') this.#connection.send(call.invite.companion('CANCEL'))
-    else if (call.invite) this.#respond(call, call.invite, '486 Busy Here')
-    this.#end('You have hung up.')
+    else if (call.invite) this.#respond(call, call.invite, '603 Decline')
+    this.#end(call.stage === 'ringing' ? 'You have rejected the call.' : 'You have hung up.')
   }
 
   /** @param {boolean} isMuted */
@@ -277,7 +277,7 @@ export class Phone {
         this.#respond(call, request, '200 OK')
         if (call.stage === 'up' || !call.invite) return
         this.#respond(call, call.invite, '487 Request Terminated')
-        return this.#end('The caller has hung up.')
+        return this.#end('You have missed a call.')
       case 'BYE':
         this.#respond(call, request, '200 OK')
         return this.#end('The call has ended.')

@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use callring_apps::media_commands::RecordingDelivery;
+use callring_apps::remote::hide_passwords;
 use callring_apps::remote::task_payloads::{DeliveryOutcome, EventDelivery};
 use callring_proto::app::BoxError;
 use callring_proto::base::ids::CallId;
@@ -41,6 +42,7 @@ pub(super) use self::callbacks::send_callback;
 use self::config::TwimlConfig;
 use self::storage::Storage;
 pub use self::storage::StorageError;
+use crate::EXCHANGE_TARGET;
 use crate::RemoteApp;
 use crate::RemoteApps;
 use crate::audio::mixdown::Mixdown;
@@ -136,6 +138,31 @@ async fn send(
     }
     locked(&app.delivery_counters).record_attempt(&attempt, began.elapsed());
     result.unwrap_or(Err(timed_out)).map(reply_of)
+}
+
+/// Logs the parameters of a request and the document, for `callring dev`.
+fn log_exchange(
+    app: &RemoteApp,
+    call: CallId,
+    delivery: &EventDelivery,
+    request: &Request,
+    reply: Option<&Reply>,
+) {
+    if delivery.secret || app.config.speech.is_confidential() {
+        return;
+    }
+
+    let document = reply
+        .filter(|reply| !reply.content_type.starts_with("audio/"))
+        .map(|reply| &reply.body);
+    tracing::trace!(
+        target: EXCHANGE_TARGET,
+        key = %call,
+        url = request.url().0,
+        form = request.body(),
+        document = document.map(|body| hide_passwords(&String::from_utf8_lossy(body)).into_owned()),
+        "TwiML requested"
+    );
 }
 
 impl RemoteApp {
@@ -240,6 +267,7 @@ impl Twiml {
         let mut interpreter = Interpreter::new(&self.config.settings, &keyed_hash, &event, now());
         if let Some((request, token)) = interpreter.request() {
             let reply = self.fetch(app, call, &request, &token, delivery).await;
+            log_exchange(app, call, delivery, &request, reply.as_ref().ok());
             interpreter.on_reply(reply, now());
         }
 

@@ -194,6 +194,7 @@ impl<'a> Target<'a> {
             let is_stalled_pbx = peer_table(call).is_target_stalled(&hop) && router.is_pbx(&hop);
             if !is_stalled_pbx {
                 call.explain_failure(503, Reason::PeerDown.by(EndedBy::Callring));
+                call.skip_target(peer, dial);
                 return Err(503);
             }
             // A PBX that has only just stopped responding may merely be slow. The INVITE waits for

@@ -1,0 +1,218 @@
+//! Reads the counters of a call's endpoints from an engine, for the call's audio quality.
+//!
+//! The engine lists the RTCP reports of an endpoint under that endpoint's own SSRC, so they
+//! describe the audio that it receives. rtpengine 12 lists SSRCs for each stream, and later
+//! versions for each media section. rtpengine 10 names only the current one.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use callring_proto::app::inactivity::MediaEndpoint;
+use callring_proto::base::ids::CallId;
+use callring_runtime::quality::{QualityLedger, ReceiverReports, Sample, SequenceState};
+use callring_runtime::util::locked;
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use super::dtmf::UA_TAG;
+use super::{Engine, EngineId, Engines};
+
+/// The longest time for which a sample delays the deletion of an endpoint.
+const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
+const DEFAULT_PACKET_TIME: Duration = Duration::from_millis(20);
+const RTP_HEADER_BYTES: u64 = 12;
+/// The payload of 10 ms at 64 kbit/s.
+const BYTES_PER_10_MS: u64 = 80;
+
+/// Returns the endpoint that has this tag, unless the tag is one of callring's own.
+pub(crate) fn endpoint_of(tag: &str) -> Option<MediaEndpoint> {
+    match tag.split_once('-') {
+        Some(("caller", _)) => Some(MediaEndpoint::Caller),
+        Some(("callee", _)) => Some(MediaEndpoint::Callee),
+        _ => tag
+            .strip_prefix(UA_TAG)?
+            .parse()
+            .ok()
+            .map(MediaEndpoint::Line),
+    }
+}
+
+/// Reads the response to a query.
+fn read_samples(engine: EngineId, response: &Value) -> Vec<Sample> {
+    let tags = response["tags"].as_object().into_iter().flatten();
+    tags.filter_map(|(tag, state)| {
+        let stream = format!(
+            "{engine} {} {tag} {}",
+            response["created"], state["created"]
+        );
+        let mut medias = state["medias"].as_array()?.iter();
+        let audio = medias.find(|media| media["type"] == "audio")?;
+        read_sample(endpoint_of(tag)?, stream, audio, &response["SSRC"])
+    })
+    .collect()
+}
+
+/// Returns `None` for an endpoint that has not sent its SDP.
+fn read_sample(
+    endpoint: MediaEndpoint,
+    stream: String,
+    media: &Value,
+    by_ssrc: &Value,
+) -> Option<Sample> {
+    let rtp = &media["streams"][0];
+    let packets_in = rtp["stats"]["packets"].as_u64()?;
+    if packets_in == 0 && rtp["advertised endpoint"]["port"].as_u64().unwrap_or(0) == 0 {
+        return None;
+    }
+
+    // The source that has sent last is listed first.
+    let source = rtp.get("ingress SSRCs").unwrap_or(&media["ingress SSRCs"]);
+    let source = &source[0];
+    let ssrc = source["SSRC"].as_u64().or(rtp["SSRC"].as_u64());
+    let reports = ssrc.and_then(|ssrc| read_reports(&by_ssrc[ssrc.to_string()]["average MOS"]));
+
+    let codec = media["codec"].as_str();
+    let flags = media["flags"].as_array().map_or(&[][..], Vec::as_slice);
+    let has_flag = |name: &str| flags.iter().any(|flag| flag == name);
+    Some(Sample {
+        endpoint,
+        stream,
+        codec: codec.map(str::to_owned),
+        packet_time: packet_time(codec, &rtp["stats"]).unwrap_or(DEFAULT_PACKET_TIME),
+        is_two_way: has_flag("send") && has_flag("recv"),
+        packets_in,
+        packets_out: rtp["stats_out"]["packets"].as_u64(),
+        sequence: read_sequence(source),
+        reports,
+    })
+}
+
+fn read_sequence(source: &Value) -> Option<SequenceState> {
+    Some(SequenceState {
+        ssrc: source["SSRC"].as_u64()?,
+        number: source["last RTP seq"].as_u64()? as u16,
+        packets: source["packets"].as_u64()?,
+    })
+}
+
+fn read_reports(mean: &Value) -> Option<ReceiverReports> {
+    Some(ReceiverReports {
+        count: mean["samples"].as_u64().filter(|count| *count > 0)?,
+        loss_percent: mean["packet loss"].as_u64()?,
+        jitter_ms: mean["jitter"].as_u64()?,
+        round_trip_us: mean["round-trip time leg"].as_u64().filter(|us| *us > 0),
+    })
+}
+
+/// Derives the packet time from the mean size of the packets, if the codec has 64 kbit/s.
+fn packet_time(codec: Option<&str>, counters: &Value) -> Option<Duration> {
+    let (name, _) = codec?.split_once('/')?;
+    let size = counters["bytes"].as_u64()?;
+    let size = size.checked_div(counters["packets"].as_u64()?)?;
+    let tens_of_ms = (size.checked_sub(RTP_HEADER_BYTES)? + BYTES_PER_10_MS / 2) / BYTES_PER_10_MS;
+
+    let is_known = matches!(name, "PCMU" | "PCMA" | "G722") && tens_of_ms > 0;
+    is_known.then(|| Duration::from_millis(10 * tens_of_ms))
+}
+
+impl Engine {
+    /// Adds the counters in the response to a query to the call's quality.
+    pub(crate) fn record_quality(&self, key: CallId, response: &Value) {
+        if let Some(ledger) = self.quality.get() {
+            ledger.add(key, read_samples(self.id(), response), Instant::now());
+        }
+    }
+
+    /// Queries the counters of a call that this member has on the engine. After a failure, the
+    /// call's quality stays that of the previous sample.
+    pub(crate) async fn sample_quality(&self, key: CallId) {
+        if self.quality.get().is_none() || !locked(&self.tracked_calls).contains(&key) {
+            return;
+        }
+
+        let query = self.request_uncached(key, json!({"command": "query"}));
+        if let Ok(Ok(response)) = timeout(QUERY_TIMEOUT, query).await {
+            self.record_quality(key, &response);
+        }
+    }
+}
+
+impl Engines {
+    /// Makes the engines report their samples to `ledger`.
+    pub(crate) fn report_quality_to(&self, ledger: &QualityLedger) {
+        for engine in self.0.iter() {
+            engine.quality.get_or_init(|| ledger.clone());
+        }
+
+        let engines = Arc::downgrade(&self.0);
+        ledger.connect(move |key| {
+            let has_call = |engine: &Arc<Engine>| {
+                engine.is_up() && locked(&engine.tracked_calls).contains(&key)
+            };
+            engines
+                .upgrade()
+                .is_some_and(|all| all.iter().any(has_call))
+        });
+    }
+
+    /// Brings the audio quality of one of this member's calls up to date.
+    pub async fn sample_quality(&self, key: CallId) {
+        for engine in self.0.iter() {
+            engine.sample_quality(key).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the sample of a response with these further fields in the stream and the media.
+    fn sample(in_stream: Value, in_media: Value) -> Sample {
+        let extend = |mut object: Value, more: Value| {
+            let fields = more.as_object().unwrap().clone();
+            object.as_object_mut().unwrap().extend(fields);
+            object
+        };
+        let stream = json!({"stats": {"packets": 160, "bytes": 160 * 252}});
+        let media = json!({
+            "type": "audio", "codec": "PCMA/8000", "flags": ["send", "recv"],
+            "streams": [extend(stream, in_stream)],
+        });
+        let mean = json!({
+            "round-trip time": 100_090, "round-trip time leg": 30_064, "jitter": 5,
+            "packet loss": 9, "samples": 2,
+        });
+        let unanswered = json!({"type": "audio", "streams": [{"stats": {"packets": 0}}]});
+        let response = json!({
+            "SSRC": {"111": {"average MOS": mean}},
+            "tags": {
+                "caller-1": {"medias": [extend(media.clone(), in_media)]},
+                "callee-1": {"medias": [unanswered]},
+                "inner1": {"medias": [media]},
+            },
+        });
+
+        let [sample] = read_samples(1, &response).try_into().unwrap();
+        sample
+    }
+
+    #[test]
+    fn response_of_each_version_is_read() {
+        let old = sample(json!({"SSRC": 111}), json!({}));
+        assert_eq!(old.packet_time, Duration::from_millis(30));
+        assert_eq!((old.sequence, old.packets_out), (None, None));
+        assert_eq!(old.reports.unwrap().round_trip_us, Some(30_064));
+
+        let sources = json!({"ingress SSRCs": [
+            {"SSRC": 111, "packets": 160, "last RTP seq": 65_536 + 1_199},
+        ]});
+        for new in [
+            sample(sources.clone(), json!({})),
+            sample(json!({}), sources),
+        ] {
+            assert_eq!(new.sequence.unwrap().number, 1_199);
+            assert_eq!(new.reports, old.reports);
+        }
+    }
+}

@@ -1,0 +1,369 @@
+//! Keeps the samples of a node's calls until their CDRs and events have been delivered.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::fmt;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
+
+use callring_proto::app::inactivity::MediaEndpoint;
+use callring_proto::base::ids::CallId;
+
+use super::peers::{PeerLoss, PeerQuality, Peers};
+use super::report::LegQuality;
+use super::sample::{Sample, StreamTally};
+use super::score::{LegTotals, score};
+use crate::util::locked;
+
+/// The streams, and the names of legs, that are kept for one call. Further ones are ignored.
+const STREAMS_MAX: usize = 64;
+/// The ended calls that are kept for the retries of their CDRs. The oldest makes room.
+const ENDED_MAX: usize = 10_000;
+/// A call is dropped after this time without a sample, as when it has another owner.
+const KEPT_FOR: Duration = Duration::from_hours(1);
+const SWEEP_INTERVAL: Duration = Duration::from_mins(1);
+/// The longest wait for the last sample of an ended call, and the interval of its checks.
+const LAST_SAMPLE_TIMEOUT: Duration = Duration::from_secs(1);
+const LAST_SAMPLE_POLL: Duration = Duration::from_millis(5);
+
+type IsOnEngine = dyn Fn(CallId) -> bool + Send + Sync;
+
+/// The audio quality of a node's calls. Clones share it.
+#[derive(Clone, Default)]
+pub struct QualityLedger(Arc<Shared>);
+
+#[derive(Default)]
+struct Shared {
+    state: Mutex<State>,
+    is_on_engine: OnceLock<Box<IsOnEngine>>,
+}
+
+#[derive(Default)]
+struct State {
+    calls: HashMap<CallId, Call>,
+    /// The calls in `calls` that have ended, oldest first.
+    ended: VecDeque<CallId>,
+    swept_at: Option<Instant>,
+    peers: Peers,
+}
+
+struct Call {
+    /// In the order of their first samples.
+    streams: Vec<StreamTally>,
+    /// The name and the peer of each leg of an application.
+    names: BTreeMap<MediaEndpoint, (String, Option<String>)>,
+    updated_at: Instant,
+}
+
+/// What a report needs to know of a call's signalling.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CallFacts<'a> {
+    pub is_answered: bool,
+    /// The peers of a relayed call.
+    pub caller_peer: Option<&'a str>,
+    pub callee_peer: Option<&'a str>,
+}
+
+impl Call {
+    fn report(&self, facts: CallFacts<'_>) -> Vec<LegQuality> {
+        let mut by_endpoint = BTreeMap::<_, LegTotals>::new();
+        for stream in &self.streams {
+            let totals = by_endpoint.entry(stream.latest.endpoint).or_default();
+            totals.add(stream);
+        }
+
+        let named = |(endpoint, mut leg): (MediaEndpoint, LegTotals)| {
+            let relayed = |name: &str, peer: Option<&str>| (name.to_owned(), peer.map(Into::into));
+            (leg.name, leg.peer) = match (endpoint, self.names.get(&endpoint)) {
+                (_, Some(name_and_peer)) => name_and_peer.clone(),
+                (MediaEndpoint::Caller, _) => relayed("caller", facts.caller_peer),
+                (MediaEndpoint::Callee, _) => relayed("callee", facts.callee_peer),
+                // The line of a target that has not answered has no name.
+                (MediaEndpoint::Line(_), None) => return None,
+            };
+            Some(leg)
+        };
+        let legs = Vec::from_iter(by_endpoint.into_iter().filter_map(named));
+        let has_audio = facts.is_answered || legs.iter().any(|leg| leg.packets_in > 0);
+        match has_audio {
+            true => score(&legs, facts.is_answered),
+            false => Vec::new(),
+        }
+    }
+}
+
+impl State {
+    fn call(&mut self, key: CallId, now: Instant) -> &mut Call {
+        if self.swept_at.is_none_or(|at| now > at + SWEEP_INTERVAL) {
+            self.swept_at = Some(now);
+            self.calls
+                .retain(|_, call| now < call.updated_at + KEPT_FOR);
+        }
+
+        let call = self.calls.entry(key).or_insert_with(|| Call {
+            streams: Vec::new(),
+            names: BTreeMap::new(),
+            updated_at: now,
+        });
+        call.updated_at = now;
+        call
+    }
+}
+
+impl QualityLedger {
+    /// Sets the function that returns whether a call is still to be sampled before its deletion
+    /// from an engine.
+    pub fn connect(&self, is_on_engine: impl Fn(CallId) -> bool + Send + Sync + 'static) {
+        self.0.is_on_engine.get_or_init(|| Box::new(is_on_engine));
+    }
+
+    /// Returns whether a further sample of the call is expected.
+    pub fn is_on_engine(&self, key: CallId) -> bool {
+        self.0.is_on_engine.get().is_some_and(|check| check(key))
+    }
+
+    /// Waits briefly for the last samples of calls that have ended.
+    pub async fn await_last_samples(&self, keys: &[CallId]) {
+        let deadline = tokio::time::Instant::now() + LAST_SAMPLE_TIMEOUT;
+        for key in keys {
+            while self.is_on_engine(*key) && tokio::time::Instant::now() < deadline {
+                tokio::time::sleep(LAST_SAMPLE_POLL).await;
+            }
+        }
+    }
+
+    /// Adds the samples of one query, which was answered at `now`.
+    pub fn add(&self, key: CallId, samples: Vec<Sample>, now: Instant) {
+        if samples.is_empty() {
+            return;
+        }
+
+        let mut state = locked(&self.0.state);
+        let streams = &mut state.call(key, now).streams;
+        for sample in samples {
+            let is_same = |known: &StreamTally| known.latest.stream == sample.stream;
+            match streams.iter().position(is_same) {
+                Some(index) => streams[index].update(sample, now),
+                None if streams.len() < STREAMS_MAX => streams.push(StreamTally::new(sample, now)),
+                None => {}
+            }
+        }
+    }
+
+    /// Sets the name and the peer under which an endpoint is reported.
+    pub fn name(&self, key: CallId, endpoint: MediaEndpoint, name: String, peer: Option<String>) {
+        let mut state = locked(&self.0.state);
+        let names = &mut state.call(key, Instant::now()).names;
+        if names.len() < STREAMS_MAX {
+            names.insert(endpoint, (name, peer));
+        }
+    }
+
+    /// Returns the quality of each leg so far. It is empty if no audio has passed an engine.
+    pub fn report(&self, key: CallId, facts: CallFacts<'_>) -> Vec<LegQuality> {
+        let state = locked(&self.0.state);
+        let call = state.calls.get(&key);
+        call.map_or_else(Vec::new, |call| call.report(facts))
+    }
+
+    /// Like [`Self::report`], for a call that has ended. Its legs are counted towards their peers.
+    pub fn finish(&self, key: CallId, facts: CallFacts<'_>) -> Vec<LegQuality> {
+        let state = &mut *locked(&self.0.state);
+        let Some(call) = state.calls.get(&key) else {
+            return Vec::new();
+        };
+
+        let legs = call.report(facts);
+        for leg in &legs {
+            state.peers.add(leg, Instant::now());
+        }
+
+        state.ended.push_back(key);
+        if state.ended.len() > ENDED_MAX
+            && let Some(oldest) = state.ended.pop_front()
+        {
+            state.calls.remove(&oldest);
+        }
+        legs
+    }
+
+    /// Returns the quality of the ended legs by peer and direction.
+    pub fn by_peer(&self) -> BTreeMap<(String, &'static str), PeerQuality> {
+        locked(&self.0.state).peers.0.clone()
+    }
+
+    /// Returns the loss on the legs of each peer that have ended recently.
+    pub fn recent_loss(&self) -> Vec<PeerLoss> {
+        locked(&self.0.state).peers.recent_loss(Instant::now())
+    }
+}
+
+impl fmt::Debug for QualityLedger {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("QualityLedger")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{ReceiverReports, SequenceState, Tenths};
+    use super::*;
+
+    const KEY: CallId = CallId {
+        position: 1,
+        nonce: 99,
+    };
+    const FACTS: CallFacts<'_> = CallFacts {
+        is_answered: true,
+        caller_peer: Some("carrier"),
+        callee_peer: None,
+    };
+
+    /// How an endpoint behaves in a test.
+    #[derive(Clone, Copy)]
+    struct Endpoint {
+        /// The packets per second that it sends, and those of them that arrive.
+        sends: u64,
+        arrives: u64,
+        /// The loss in its receiver reports, if it sends any.
+        reports: Option<u64>,
+    }
+
+    const HEALTHY: Endpoint = Endpoint {
+        sends: 50,
+        arrives: 50,
+        reports: Some(0),
+    };
+    const LOSES_SENT: Endpoint = Endpoint {
+        arrives: 40,
+        ..HEALTHY
+    };
+    const REPORTS_LOSS: Endpoint = Endpoint {
+        reports: Some(20),
+        ..HEALTHY
+    };
+
+    /// Samples a caller and a callee at these seconds. The engine `old` has no sequence numbers.
+    fn sample(ledger: &QualityLedger, engine: &str, pair: [Endpoint; 2], seconds: &[u64]) {
+        let start = Instant::now();
+        for second in seconds {
+            let sample = |(endpoint, plan): (MediaEndpoint, Endpoint)| Sample {
+                endpoint,
+                stream: format!("{engine} {endpoint:?}"),
+                codec: Some("PCMU/8000".into()),
+                packet_time: Duration::from_millis(20),
+                is_two_way: true,
+                packets_in: plan.arrives * second,
+                packets_out: None,
+                sequence: (engine != "old").then_some(SequenceState {
+                    ssrc: 7,
+                    number: (65_400 + plan.sends * second) as u16,
+                    packets: plan.arrives * second,
+                }),
+                reports: plan.reports.map(|loss_percent| ReceiverReports {
+                    count: 2,
+                    loss_percent,
+                    jitter_ms: 5,
+                    round_trip_us: Some(30_000),
+                }),
+            };
+            let endpoints = [MediaEndpoint::Caller, MediaEndpoint::Callee];
+            let samples = endpoints.into_iter().zip(pair).map(sample).collect();
+            ledger.add(KEY, samples, start + Duration::from_secs(*second));
+        }
+    }
+
+    fn problems(engine: &str, pair: [Endpoint; 2], seconds: &[u64]) -> Vec<String> {
+        let ledger = QualityLedger::default();
+        sample(&ledger, engine, pair, seconds);
+        let legs = ledger.report(KEY, FACTS).into_iter();
+        legs.flat_map(|leg| leg.problems).collect()
+    }
+
+    #[test]
+    fn loss_is_attributed_to_its_leg_and_direction() {
+        for engine in ["old", "new"] {
+            assert_eq!(problems(engine, [HEALTHY; 2], &[1, 10]), [""; 0]);
+            assert_eq!(
+                problems(engine, [LOSES_SENT, REPORTS_LOSS], &[1, 10]),
+                ["20.0 % loss from caller (peer carrier) to the media engine"]
+            );
+            assert_eq!(
+                problems(engine, [HEALTHY, REPORTS_LOSS], &[1, 10]),
+                ["20.0 % loss from the media engine to callee"]
+            );
+            assert_eq!(
+                problems(engine, [LOSES_SENT, REPORTS_LOSS], &[10]),
+                ["20.0 % loss in the audio for callee, on this leg or the other"]
+            );
+        }
+    }
+
+    #[test]
+    fn silence_suppression_is_not_loss() {
+        let pausing = Endpoint {
+            sends: 30,
+            arrives: 30,
+            ..HEALTHY
+        };
+        for engine in ["old", "new"] {
+            assert_eq!(problems(engine, [pausing, HEALTHY], &[1, 10]), [""; 0]);
+        }
+    }
+
+    #[test]
+    fn silent_endpoint_has_one_way_audio_once_the_call_is_answered() {
+        let silent = Endpoint {
+            sends: 0,
+            arrives: 0,
+            reports: None,
+        };
+        let ledger = QualityLedger::default();
+        sample(&ledger, "old", [HEALTHY, silent], &[1, 10]);
+
+        let one_way =
+            |facts| Vec::from_iter(ledger.report(KEY, facts).iter().map(|leg| leg.one_way));
+        assert_eq!(one_way(FACTS), [false, true]);
+        assert_eq!(one_way(CallFacts::default()), [false, false]);
+    }
+
+    #[test]
+    fn unanswered_call_without_audio_has_no_quality() {
+        let ledger = QualityLedger::default();
+        sample(&ledger, "old", [HEALTHY; 2], &[0]);
+        assert_eq!(ledger.report(KEY, CallFacts::default()), []);
+    }
+
+    #[test]
+    fn unknown_figures_are_absent() {
+        let without_rtcp = Endpoint {
+            reports: None,
+            ..HEALTHY
+        };
+        let ledger = QualityLedger::default();
+        sample(&ledger, "old", [without_rtcp; 2], &[1, 10]);
+
+        let callee = serde_json::json!({
+            "leg": "callee", "codec": "PCMU/8000", "sent": {"packets": 500}, "received": {},
+            "one_way": false, "problems": [],
+        });
+        assert_eq!(serde_json::json!(ledger.report(KEY, FACTS)[1]), callee);
+    }
+
+    #[test]
+    fn figures_add_up_across_engines_and_count_towards_the_peer() {
+        let ledger = QualityLedger::default();
+        sample(&ledger, "first", [LOSES_SENT, REPORTS_LOSS], &[1, 10]);
+        sample(&ledger, "second", [HEALTHY; 2], &[1, 10]);
+
+        let legs = ledger.finish(KEY, FACTS);
+        assert_eq!(legs[0].sent.packets, Some(900));
+        assert_eq!(legs[0].sent.loss_percent, Some(Tenths(100)));
+        assert_eq!(legs[1].received.loss_percent, Some(Tenths(0)));
+        assert_eq!(LegQuality::lowest_mos(&legs), Some(Tenths(33)));
+
+        let recent = ledger.recent_loss();
+        let counts = recent.iter().map(|loss| (&*loss.direction, loss.lossy));
+        assert_eq!(Vec::from_iter(counts), [("received", 0), ("sent", 1)]);
+        assert_eq!(ledger.by_peer()[&("carrier".into(), "sent")].mos.sum, 33);
+    }
+}
