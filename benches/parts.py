@@ -13,6 +13,7 @@ import asterisk
 import opensips
 import servers
 from conferences import conferences
+from history import history
 from load import Callers, Crowd, Outcome, measure
 from machine import Broken, Machine, cpu, memory, wait_for
 from pbx import pbx
@@ -247,7 +248,7 @@ def turns(_quick: bool) -> Figures:
 # The parts that run by default. Each has a table in docs/performance.md.
 DOCUMENTED = (
     *(rates, shards, wakeups, idle, overload, scaling, held, recovery, redials, deaths),
-    *(stores, streams, speech, conferences, twiml, pbx),
+    *(stores, history, streams, speech, conferences, twiml, pbx),
 )
 PARTS: dict[str, Callable[[bool], Figures]] = {
     part.__name__: part

@@ -1,6 +1,7 @@
 """Who is measured: how each is started, where it is called, which programs it consists of."""
 
 import json
+import os
 import subprocess
 from pathlib import Path
 
@@ -75,8 +76,9 @@ def kamailio_dmq(machine):
 class Nodes(Server):
     """callring with its default settings; several are a cluster. With `keys` it has TCP and TLS too."""
 
-    def __init__(self, machine, count, joins=False, keys=None, routes="", shards=None, store=""):
-        self.routes, self.shards, self.store = routes, shards, store
+    def __init__(self, machine, count, joins=False, keys=None, routes="", shards=None, store="",
+                 has_state=False):
+        self.routes, self.shards, self.store, self.has_state = routes, shards, store, has_state
         others = [called(machine)] if joins else []
         super().__init__(machine, machine.host(1), [], others)
         self.joins, self.keys = joins, keys
@@ -117,7 +119,9 @@ class Nodes(Server):
             text += self.routes
         config = self.machine.folder / f"n{number}.toml"
         config.write_text(text)
-        program = self.machine.start(f"n{number}", BUILT / "callring", "node", "--config", config)
+        state = {"CALLRING_STATE": str(config.with_suffix(".state"))} if self.has_state else {}
+        program = self.machine.start(f"n{number}", BUILT / "callring", "node", "--config", config,
+                                     env=os.environ | state)
         ready = lambda: "\nready " in "\n" + program.log.read_text()
         wait_for(f"n{number} is ready", ready, program=program)
         return program

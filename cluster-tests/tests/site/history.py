@@ -17,6 +17,7 @@ from traces import says
 # Gives each node a state directory. Its configuration file is the third argument.
 WITH_STATE = ["sh", "-c", 'CALLRING_STATE="${3%.toml}.state" exec "$0" "$@"']
 CARRIER = "10.9.0.30"
+ADMIN = "http://127.0.0.1:8060"
 
 
 async def relaying_site(site, roles=("member",) * 2):
@@ -42,6 +43,16 @@ async def restart(site):
 
 def cdrs():
     return [json.loads(line) for line in Path("cdr.jsonl").read_text().split("\n")[:-1]]
+
+
+def get(node, path):
+    fetch = f"import urllib.request as u; print(u.urlopen('{ADMIN}{path}').read().decode())"
+    return json.loads(run(f'{" ".join(node.on_host)} env no_proxy=* python3 -c "{fetch}"'))
+
+
+def status(node):
+    text = run(f"{' '.join(node.on_host)} {node.site.binary} status || true")
+    return " ".join(text.split())
 
 
 def minute():
@@ -89,12 +100,59 @@ async def timeline(site):
     # The pages of a search have each call once, latest first.
     pages, cursor = [], ""
     while cursor is not None:
-        url = f"http://127.0.0.1:8060/v1/history?peer=office&limit=4&before={cursor}"
-        fetch = f"import urllib.request as u; print(u.urlopen('{url}').read().decode())"
-        page = json.loads(run(f'{" ".join(n1.on_host)} env no_proxy=* python3 -c "{fetch}"'))
+        page = get(n1, f"/v1/history?peer=office&limit=4&before={cursor}")
         pages.append([re.split("[:@]", one["end"]["parties"][1])[1] for one in page["calls"]])
         cursor = page["next"]
     assert pages == [["busy4", "busy3", "busy2", "busy1"], ["busy0", "desk"]], pages
+
+
+async def takeover(site):
+    """A call whose owner is unplugged keeps its quality, and has one timeline once that is back."""
+    nodes = await relaying_site(site, ["member"] * 3)
+    near = await Agent("0305551008", doors=lambda: [VIRTUAL]).listen((CARRIER, 5070))
+    far = await Agent("far", doors=near.doors).listen(FAR)
+    near.new_call, far.new_call = partial(Voice, hz=400), partial(Voice, hz=600)
+    call = await near.call("sip:desk@example.com")
+    [row] = await site.holder.rows("calls")
+    owner, other, _ = sorted(nodes, key=lambda node: node.name != row["owner"])
+    log = Path(f"{owner.name}.state/history/calls.sqlite-wal")
+    await until("the answer is written", lambda: b'"answered"' in log.read_bytes())
+
+    site.move_to(other)
+    owner.away()
+    taken = f"took the call over from {owner.name}"
+    await says(other, taken + ".*audio +caller .*: sent [1-9]", "why", row["key"])
+    await call.end()
+    (cdr,) = await until("the call has a CDR", cdrs)
+    assert [leg["sent"]["packets"] > 0 for leg in cdr["quality"]] == [True, True], cdr
+    await says(other, taken + ".*ended by caller.*audio +callee", "why", "--since", "5m")
+    assert get(other, "/v1/history")["unreachable"] == [f"{owner.name} (down)"]
+
+    run(f"ip link set {owner.name} up")
+    owner.start()
+    story = await says(other, f"answered the caller.*{taken}", "why", "--since", "5m")
+    assert story.count("ended the call") == 1, story
+
+
+async def full_disk(site):
+    """Calls continue while the history's disk is full, and the history resumes afterwards."""
+    run("mkdir -p n1.state/history; mount -t tmpfs -o size=4m,mode=700 tmpfs n1.state/history")
+    (node,) = await relaying_site(site, ["member"])
+    near = await Agent("0305551008", doors=lambda: [VIRTUAL]).listen((CARRIER, 5070))
+    far = await Agent("far", doors=near.doors).listen(FAR)
+    near.new_call, far.new_call = partial(Voice, hz=400), partial(Voice, hz=600)
+    await (await near.call("sip:before@example.com")).end()
+    await says(node, "ended the call", "why", "--to", "before")
+
+    run("cat /dev/zero >n1.state/history/filler 2>/dev/null || true")
+    await (await near.call("sip:during@example.com")).end()
+    await until("the loss is counted", lambda: node.metric("history_dropped_total"))
+    await until("the status names it", lambda: "calls are left out" in status(node))
+
+    os.remove("n1.state/history/filler")
+    await (await near.call("sip:after@example.com")).end()
+    await says(node, "sip:before.*sip:after.*ended the call", "why", "--since", "5m")
+    await until("the status is clear", lambda: "call history" not in status(node))
 
 
 async def application(site):
@@ -156,9 +214,7 @@ async def loss(site):
         assert re.search(problems[side], problem), cdrs()[-1]
 
     await says(n2, "(ended the call.*){4}", "why", "--mos-below", "3.5")
-    assert "the audio from peer carrier has lost" in run(
-        f"{' '.join(n2.on_host)} {site.binary} status || true"
-    )
+    assert "the audio from peer carrier has lost" in status(n2)
     assert site.metric("audio_mos_count") >= 8
 
     await restart(site)
@@ -229,4 +285,11 @@ async def page(site):
     assert not page.faults, page.faults
 
 
-SCENES = {f"history-{one.__name__}": one for one in (timeline, application, loss, page)}
+SCENES = {
+    "history-timeline": timeline,
+    "history-takeover": takeover,
+    "history-full-disk": full_disk,
+    "history-application": application,
+    "history-loss": loss,
+    "history-page": page,
+}

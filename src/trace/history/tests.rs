@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::time::Instant;
 
 use callring_proto::app::Reason;
 use callring_proto::base::ids::CallId;
@@ -211,38 +210,4 @@ async fn entries_are_dropped_and_counted_while_the_disk_hangs() {
     assert_eq!(stats.dropped, 3);
     assert!(stats.problem.unwrap().contains("too slow"));
     locked(&history.shared.queue).clear();
-}
-
-/// Run it with `cargo test --release --lib -- --ignored --nocapture million`.
-#[tokio::test]
-#[ignore = "manual: a benchmark, which needs an optimised build and 1 GB of disk"]
-#[expect(clippy::print_stdout, reason = "it prints its measurements")]
-async fn search_among_a_million_calls_takes_less_than_a_second() {
-    const CALLS: u64 = 1_000_000;
-    let dir = TempDir::new().unwrap();
-    let history = History::start(config(&dir)).unwrap();
-    let began = Instant::now();
-    for number in 1..=CALLS {
-        history.add(answered(number));
-        history.add(end(number, |_| ()));
-        if number % 1_000 == 0 {
-            history.flush().await.unwrap();
-        }
-    }
-    println!("{:?} to write a call", began.elapsed() / CALLS as u32);
-
-    // Each of these reads all calls.
-    let searches: [fn(&mut CallSearch); 5] = [
-        |search| search.number = Some("+49 30 555 0001".into()),
-        |search| search.number = Some("nobody".into()),
-        |search| search.until_us = Some(SECOND_US),
-        |search| search.peer = Some("carrier".into()),
-        |search| search.mos_below = Some(Tenths(30)),
-    ];
-    for search in searches {
-        let began = Instant::now();
-        let count = found(&history, search).await.len();
-        println!("{:?} to find {count}", began.elapsed());
-        assert!(began.elapsed() < Duration::from_secs(1));
-    }
 }
