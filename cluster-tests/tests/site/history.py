@@ -30,7 +30,14 @@ async def relaying_site(site, roles=("member",) * 2):
         media = [{{ ng = "{engine.host}:2223", ng_tcp = "{engine.host}:2224", dead_ms = 30000 }}]
         [[peer]]\nname = "carrier"\nsources = ["{CARRIER}"]
         [[peer]]\nname = "office"\nsources = ["{HERE}"]\n"""
-    return await site.cluster([], roles)
+    nodes = await site.cluster([], roles)
+
+    async def all_reach_the_engine():
+        rows = await nodes[0].rows("media")
+        return rows and not rows[0]["unreachable_from"]
+
+    await until("all nodes reach the engine", all_reach_the_engine)
+    return nodes
 
 
 async def restart(site):
