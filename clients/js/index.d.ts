@@ -19,6 +19,17 @@ export interface Cdr {
   }[]
 }
 
+/** One direction of a leg's audio. A figure that is unknown is absent. */
+export interface DirectionQuality {
+  packets?: number, loss_percent?: number, reported_loss_percent?: number, jitter_ms?: number, mos?: number
+}
+
+/** The audio between an endpoint and the media engine. */
+export interface LegQuality {
+  leg: string, peer?: string, codec?: string, round_trip_ms?: number
+  sent: DirectionQuality, received: DirectionQuality, one_way: boolean, problems: string[]
+}
+
 /** What each event says. */
 export interface Events {
   incoming: { leg: string, from: string, from_name: string | null, to: string, uri: string, call_id: string, source?: string, peer: string | null, user: string | null, headers: Headers }
@@ -42,7 +53,7 @@ export interface Events {
   signal: { signal_id: string | null, body: any }
   shared: { name: string, value: any, version: string | null, written: boolean, error?: string }
   left: { leg: string, cause: Cause, digits?: string, ago_ms?: number, prompt_failed?: PromptFailure }
-  over: { cdr: Cdr }
+  over: { cdr: Cdr, quality?: LegQuality[] }
 }
 
 /** Change `state`, or replace it: the next event brings it back. */

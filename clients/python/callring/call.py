@@ -58,6 +58,7 @@ class Call:
     ago_ms: int | None = None
     error: str | None = None
     cdr: dict[str, Any]
+    quality: Sequence[dict[str, Any]] = ()
 
     def __init__(self, event: Mapping[str, Any]) -> None:
         if event.get("event") == "streamed":

@@ -35,6 +35,7 @@ _ANY = _Values("any value", lambda value: True)
 _TEXT = _Values("a string", lambda value: isinstance(value, str))
 _NUMBER = _Values("a number", lambda value: isinstance(value, (int, float)))
 _OBJECT = _Values("a dict", lambda value: isinstance(value, Mapping))
+_LIST = _Values("a list", lambda value: isinstance(value, list))
 _DIGITS = _Values(
     "a string of DTMF digits",
     lambda value: isinstance(value, str) and bool(re.fullmatch("[0-9*#A-D]*", value)),
@@ -137,7 +138,7 @@ FIELDS: dict[str, dict[str, _Values]] = {
         "digits": _optional(_DIGITS),
         "ago_ms": _optional(_NUMBER),
     },
-    "over": {"cdr": _OBJECT},
+    "over": {"cdr": _OBJECT, "quality": _optional(_LIST)},
 }
 
 _PLAIN_TYPES = (str, int, float, dict, list, tuple, set, frozenset, bytes, re.Pattern, type(None))

@@ -386,3 +386,31 @@ fn request_leaves_from_the_address_that_the_ua_last_sent_to() {
         assert_eq!(world.latest("BYE").node, usize::from(is_ingress_alive));
     }
 }
+
+#[test]
+fn request_avoids_a_restarted_member_whose_addresses_are_not_yet_known() {
+    let mut world = World::with_scope(Scope::Node, ReplicateFrom::Confirmed);
+    let tag = world.establish(ALLOW_UPDATE);
+    world.send(1, "OPTIONS", "c", 2, "o", &tag);
+    assert_eq!(world.advance(50 * MS), "200 OPTIONS");
+    world.change(1, |info| info.known = false);
+
+    world.signal_call(0, world.key_of("c"), r#"{"hangup":{}}"#);
+    world.advance(400 * MS);
+    assert_eq!(world.latest("BYE").node, 0);
+}
+
+#[test]
+fn member_that_returns_with_another_address_causes_a_refresh() {
+    let mut world = World::with_scope(Scope::Node, ReplicateFrom::Confirmed);
+    let tag = world.establish(ALLOW_UPDATE);
+    world.send(1, "UPDATE", "c", 2, "u", &format!("{tag}{CONTACT}"));
+    assert_eq!(world.advance(SECOND), "200 UPDATE");
+    assert_eq!(own_contact(world.last_sent()), 1);
+
+    world.change(1, |info| {
+        info.meta.sip = vec!["udp://192.0.2.77:5060".into()]
+    });
+    assert_eq!(world.advance(400 * MS), "UPDATE");
+    assert_eq!(own_contact(world.last_sent()), 0);
+}

@@ -67,7 +67,7 @@ fn next_hide_step(actual: &mut EngineState, party: &mut Party) -> NextStep {
         party.is_hidden_audibly = party.blocks_digits() && !party.hides_digits();
     }
 
-    // A secret must also mute the line for recordings, so its digits are hidden anew.
+    // A secret must also mute the line for recordings, so its digits are hidden again.
     let must_restart = party.is_hidden_audibly && party.hides_digits();
     actual.hide_digits(party.line, party.blocks_digits() && !must_restart)
 }

@@ -104,14 +104,16 @@ impl TargetRefreshes {
         }
     }
 
-    /// Starts a scan if a member has gone or begun to drain, or a virtual IP has moved. Takeovers
-    /// do not cover all cases: a call that was handed over keeps its former owner's address.
+    /// Starts a scan if a member has gone, begun to drain or restarted with other addresses, or a
+    /// virtual IP has moved. Takeovers do not cover all cases: a call that was handed over keeps
+    /// its former owner's address.
     pub(crate) fn on_view(&mut self, cx: &ShardContext, before: &View, now: Instant) {
         let view = &cx.node.view;
         let has_lost_address = before.live().any(|info| {
-            let after = view.node(info.id.node);
-            after.map_or(AddressStatus::Gone, AddressStatus::of_member)
-                < AddressStatus::of_member(info)
+            view.node(info.id.node).is_none_or(|after| {
+                AddressStatus::of_member(after) < AddressStatus::of_member(info)
+                    || !info.meta.sip.iter().all(|url| after.meta.sip.contains(url))
+            })
         });
 
         let is_draining =

@@ -204,13 +204,15 @@ impl<'a> FlowSelector<'a> {
     }
 
     /// Returns another member's UDP flow, if this member would send from another address, and that
-    /// member is reachable and not draining.
+    /// member is reachable and not draining. A member that has just restarted may have other
+    /// addresses than its last known ones.
     pub(crate) fn proven_flow(&self, flow: &Flow) -> Option<Flow> {
         if flow.is_stream() || is_internal(flow) || flow.ingress == self.node.view.me.node {
             return None;
         }
 
-        let status = AddressStatus::of_member(self.node.view.node(flow.ingress)?);
+        let ingress = self.node.view.node(flow.ingress).filter(|info| info.known);
+        let status = AddressStatus::of_member(ingress?);
         let has_address = |own: Flow| own.advertise == flow.advertise;
         if status != AddressStatus::Live || self.local_equivalent(flow).is_some_and(has_address) {
             return None;

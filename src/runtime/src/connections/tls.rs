@@ -305,9 +305,9 @@ mod tests {
     #[test]
     fn certificate_of_a_ca_is_named_as_the_cause() {
         let cause = rustls::OtherError(Arc::new(webpki::Error::CaUsedAsEndEntity));
-        let error = rustls::Error::from(rustls::CertificateError::Other(cause));
+        let error = rustls::Error::from(CertificateError::Other(cause));
         assert_eq!(
-            failure_of(&std::io::Error::other(error)),
+            failure_of(&io::Error::other(error)),
             TlsFailure::CaCertificate
         );
     }
