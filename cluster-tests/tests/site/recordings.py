@@ -6,7 +6,18 @@ import time
 from functools import partial
 from pathlib import Path
 
-from conferences import AGENT, CALLER, COACH, EXPERT, NOTICE, event, events, host_of, receives
+from conferences import (
+    AGENT,
+    CALLER,
+    COACH,
+    ENTRY,
+    EXPERT,
+    NOTICE,
+    event,
+    events,
+    host_of,
+    receives,
+)
 from hosts import HERE, run, spooled, until
 from leg_audio import CARD, Centre, Obedient, room, seconds_of, speak
 from streams import SPEECH
@@ -76,14 +87,16 @@ async def bridge(site):
     for call, before in zip((caller, agent), invites, strict=True):
         await call.hears("INVITE", times=before + 1)
     await receives(caller, AGENT)
-    await says(agent, SPEECH)
+    # A lagging sender leaves fragments of frames, which also have the neighbouring frequencies.
+    await says(agent, ENTRY)
     await caller.end()
 
     ((_, samples),) = await centre.uploads(1)
     left, right = samples[::2], samples[1::2]
     found = {hz: seconds_of(left, hz) for hz in tones}
     assert all(2.94 <= seconds <= 3.3 for seconds in found.values()), found
-    assert seconds_of(right, SPEECH) >= 0.94 and not seconds_of(left, SPEECH)
+    assert seconds_of(right, ENTRY) >= 0.94
+    assert not seconds_of(left, ENTRY)
     await is_cleaned_up(centre, 1)
 
 
