@@ -156,6 +156,9 @@ pub(crate) struct Output {
     /// Whether a leg with [`Leg::has_client_document`] dials or transfers.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     has_client_targets: bool,
+    /// Whether the response hangs up the call after its `fallback` commands.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    ends_fallback: bool,
 }
 
 /// The handling of one event.
@@ -507,6 +510,7 @@ impl<'a> Interpreter<'a> {
         }
 
         if self.has_fallback_ended() {
+            self.output.ends_fallback = true;
             self.command(json!({"hangup": {}}));
         }
         self.on_leg_event(self.event_text("leg"), kind);

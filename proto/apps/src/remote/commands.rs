@@ -642,6 +642,8 @@ pub(super) struct TwimlOutput {
     pub(super) skipped_pause: Option<String>,
     /// Whether the targets of the response's commands are from a [`TargetAuthor::ApiClient`].
     pub(super) has_client_targets: bool,
+    /// Whether the response hangs up the call after its `fallback` commands.
+    pub(super) ends_fallback: bool,
 }
 
 /// Why the response of an application is not accepted.

@@ -15,8 +15,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use callring_app::internal_dialog::joins_call;
 use callring_app::{
-    Call, Command as CoreCommand, EndCause, EndedBy, Event, Message, Method, Outcome, Reason,
-    Reply, RequestId, Signal, SignalRejection, Task, TaskId, TaskOutcome, TimerId,
+    Call, Command as CoreCommand, EndCause, Event, Message, Method, Reply, RequestId, Signal,
+    SignalRejection, Task, TaskId, TaskOutcome, TimerId,
 };
 use callring_base::sort::DynSort as _;
 use callring_sip::leg::ALLOW;
@@ -28,7 +28,7 @@ use super::delivery::{InFlightEvent, InvalidResponseAction, start_delivery};
 use super::dialing::Dialing;
 use super::events::{AppEvent, StoredEvent};
 use super::inbox::InboxEntry;
-use super::legs::Legs;
+use super::legs::{APP_FAILED, Legs};
 use super::media_control::MediaControl;
 use super::open_streams::OpenStreams;
 use super::party::{Party, PartyId, PartyOutline};
@@ -60,8 +60,6 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_mins(2);
 const UPLOAD_SPEED_MIN: u64 = 20;
 const SIGNAL_TIMEOUT: Duration = Duration::from_secs(15);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
-/// The outcome of a call that ends because its application did not handle an event.
-pub(super) const APP_FAILED: Outcome = Reason::ApplicationFailed.by(EndedBy::Callring);
 
 /// The size limit of a signal's ID, in bytes.
 const SIGNAL_ID_MAX: usize = 128;
@@ -772,6 +770,7 @@ impl EventContext<'_> {
             return self.on_invalid_response(&reason);
         }
 
+        self.state.events.in_fallback = false;
         self.state.app.apply(response.update);
         if self.is_twiml {
             self.apply_twiml(response.twiml, &mut response.commands);
@@ -787,7 +786,6 @@ impl EventContext<'_> {
         }
 
         self.state.events.in_flight = None;
-        self.state.events.in_fallback = false;
     }
 
     /// Reports an invalid response to the node, which adds the URL and the start of the body.
@@ -828,7 +826,7 @@ impl EventContext<'_> {
 
     /// Skips the event in flight, and runs the fallback.
     fn skip_and_fall_back(&mut self, reason: &str) {
-        let message = "the application, its bot or its room has failed; skipping the event";
+        let message = "an event was skipped";
         self.legs().warn(reason, message);
         self.on_event_skipped();
         self.state.events.in_flight = None;

@@ -6,8 +6,9 @@
 
 use super::arguments::Name;
 use super::commands::{Command, Verb, parse_commands};
-use super::context::{APP_FAILED, EventContext};
+use super::context::EventContext;
 use super::events::StoredEvent;
+use super::legs::APP_FAILED;
 use super::party::{Parties, Party, PartyId};
 use super::speech_input::SpeechInput;
 use super::state::State;
@@ -195,7 +196,7 @@ impl EventContext<'_> {
             } else {
                 legs.hang_up(party_id);
             }
-            legs.warn(&reason, "ending an idle leg after a failure");
+            legs.warn(&reason, "an idle leg was ended after a failure");
         }
         true
     }

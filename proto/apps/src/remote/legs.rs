@@ -10,7 +10,8 @@
 use bytes::Bytes;
 use callring_app::inactivity::MediaEndpoint;
 use callring_app::{
-    Call, Command, EndCause, HangupOptions, Leg, Message, Method, RedialStage, Reply, RequestId,
+    Call, Command, EndCause, EndedBy, HangupOptions, Leg, Message, Method, Outcome, Reason,
+    RedialStage, Reply, RequestId,
 };
 use callring_sip::dialog::Session;
 use callring_sip::dialog::origin::same_except_origin;
@@ -41,6 +42,8 @@ use crate::media::sdp::{SDP, answer_for, discard_media, placeholder_answer, with
 use crate::routing::Router;
 use crate::routing::dialler::internal::is_internal_leg;
 
+/// The outcome of a call that ends because its application did not handle an event.
+pub(super) const APP_FAILED: Outcome = Reason::ApplicationFailed.by(EndedBy::Callring);
 /// The maximum number of outstanding application requests per leg.
 const PENDING_MAX: usize = 8;
 /// The timeout for their outcome. It allows a transfer target to ring.
@@ -337,6 +340,10 @@ impl<'a> Legs<'a> {
     }
 
     fn hang_up_with(&mut self, party_id: PartyId, options: HangupOptions) {
+        // The fallback may have played a prompt before this hang-up.
+        if self.events.in_fallback {
+            self.call.explain_end(APP_FAILED);
+        }
         if self.parties[party_id].is_unanswered_caller() {
             self.reject(Reply::new(480));
         }

@@ -15,6 +15,7 @@ use super::callbacks::{CallbackQueue, Dropped};
 use super::commands::{Command, Dial, Transfer, TwimlOutput, Verb};
 use super::context::EventContext;
 use super::delivery::start_delivery;
+use super::legs::APP_FAILED;
 use super::party::PartyId;
 use super::passwords::hide_passwords;
 use super::settings::TargetAuthor;
@@ -73,6 +74,9 @@ impl EventContext<'_> {
         }
 
         self.queue_callbacks(output.callbacks);
+        if output.ends_fallback {
+            self.call.explain_end(APP_FAILED);
+        }
 
         for command in commands {
             match &mut command.verb {

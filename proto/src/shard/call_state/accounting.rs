@@ -324,10 +324,13 @@ impl Accounting {
         found.map(|cause| cause.outcome)
     }
 
-    /// Forgets the causes that did not end the main leg.
+    /// Forgets the causes that did not end the main leg. A failed attempt may still explain its
+    /// rejection, which can wait for a media engine or for the application.
     pub(crate) fn forget_causes(&mut self) {
         if self.main.is_some() {
-            self.causes.clear();
+            let is_ringing = self.answered_ms.is_none();
+            self.causes
+                .retain(|cause| is_ringing && cause.status.is_some());
         }
     }
 

@@ -62,3 +62,24 @@ fn unresponsive_application_is_the_reason() {
     app.pass(4_000);
     assert_eq!(app.shard.outcome(), "503 application_failed callring");
 }
+
+#[test]
+fn busy_callee_is_the_reason_of_a_later_rejection_with_its_status() {
+    let mut app = incoming(json!([{"dial": {"to": format!("sip:b@{CALLEE}"), "join": "caller"}}]));
+    app.shard.reply(CALLEE, &Method::Invite, 486, "");
+    app.on("failed", json!([{"reject": {"status": 486}}]));
+    finish(&mut app);
+    assert_eq!(app.shard.outcome(), "486 busy callee");
+}
+
+#[test]
+fn failed_application_is_the_reason_of_a_hang_up_after_the_prompt_of_its_fallback() {
+    let fallback = json!([{"play": "sorry.wav"}, {"hangup": {}}]);
+    let mut app = AppFixture::with_cdrs(super::with_fallback(true, &fallback));
+    app.shard.caller("INVITE", 1, "", OFFER);
+    let is_answered = (0..30).any(|_| app.pass(1).contains("200 INVITE"));
+    assert!(is_answered);
+    app.shard.caller("ACK", 1, "", "");
+    app.pass(4_000);
+    assert_eq!(app.shard.outcome(), "200 application_failed callring");
+}
