@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::cluster::{TraceCluster, missing_members};
+use super::cluster::{TraceCluster, each_once, missing_members};
 use super::failures::{self, FailuresResponse};
 use super::history_routes::{self, search_members};
 use super::search::{CALLS_MAX, CallSearch};
@@ -223,9 +223,7 @@ async fn fetch_found(
 
     let mut response = fetch_calls(cluster, keys, last_us).await;
     response.next = ended.next;
-    response.unreachable.extend(ended.unreachable);
-    response.unreachable.dyn_sort();
-    response.unreachable.dedup();
+    response.unreachable = each_once([response.unreachable, ended.unreachable].concat());
     response
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use callring_proto::base::ids::{CallId, NodeId};
+use callring_proto::base::sort::DynSort as _;
 use callring_proto::cluster::view::{MemberState, View};
 use callring_proto::io::{CallFilter, TraceRules};
 use callring_runtime::node::replies::Replies;
@@ -16,6 +17,8 @@ use super::entry::Entry;
 use super::failures::Failure;
 use super::history::Bucket;
 use super::search::CallSearch;
+
+const DOWN_SUFFIX: &str = " (down)";
 
 /// One member's reply to an [`EntryQuery`].
 pub(crate) struct MemberEntries {
@@ -58,6 +61,15 @@ pub(super) fn missing_members<T>(replies: &Replies<T>) -> Vec<String> {
 
     let members = view.members().iter();
     let down = members.filter(|member| member.state == MemberState::Down);
-    missing.extend(down.map(|member| format!("{} (down)", member.name)));
+    missing.extend(down.map(|member| format!("{}{DOWN_SUFFIX}", member.name)));
+    each_once(missing)
+}
+
+/// Sorts missing members, and lists one that is down only as such.
+pub(super) fn each_once(mut missing: Vec<String>) -> Vec<String> {
+    let all = missing.clone();
+    missing.retain(|name| !all.contains(&format!("{name}{DOWN_SUFFIX}")));
+    missing.dyn_sort();
+    missing.dedup();
     missing
 }

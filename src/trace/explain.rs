@@ -169,6 +169,13 @@ fn describe_event(event: &CallEvent) -> String {
         }
         CallEvent::Prompt { name: Some(name) } => format!("played {name}."),
         CallEvent::Prompt { name: None } => "played spoken text.".to_owned(),
+        CallEvent::EngineLost {
+            engine,
+            is_draining: true,
+        } => format!("began to move the audio from the draining media engine {engine}."),
+        CallEvent::EngineLost { engine, .. } => {
+            format!("lost the audio at the media engine {engine}, and began to restore it.")
+        }
         CallEvent::Error { text, .. } => format!("reported that {text}"),
         CallEvent::MediaNamed { name, .. } => format!("named the leg {name}."),
     }

@@ -117,8 +117,13 @@ impl CallSearch {
     /// Takes all parameters of a search.
     pub(super) fn take(params: &mut Params) -> Result<Self, HttpError> {
         let now_us = now_us();
-        let mut span = |name| take_parsed(params, name, |text| time_span::parse(text, now_us));
-        let (at, since, until) = (span("at")?, span("since")?, span("until")?);
+        let mut span = |name, since_us| {
+            take_parsed(params, name, |text| {
+                time_span::parse(text, now_us, since_us)
+            })
+        };
+        let (at, since) = (span("at", None)?, span("since", None)?);
+        let until = span("until", since.as_ref().map(|since| since.start))?;
         if at.is_some() && (since.is_some() || until.is_some()) {
             return Err(bad_request("give either at, or since and until"));
         }

@@ -23,7 +23,7 @@ ADMIN = "http://127.0.0.1:8060"
 async def relaying_site(site, roles=("member",) * 2):
     """Starts nodes with state directories, which relay the calls of two peers."""
     site.has(CARRIER)
-    engine = Engine(site, "10.9.0.201")
+    engine = site.engine = Engine(site, "10.9.0.201")
     site.under, site.registers = WITH_STATE, False
     site.route_list = f'{{ name = "desks", to = ["sip:far@{HERE}:5080"], media = "relay" }}'
     site.tables = f"""cdr.file = "cdr.jsonl"
@@ -113,13 +113,40 @@ async def timeline(site):
     assert pages == [["busy4", "busy3", "busy2", "busy1"], ["busy0", "desk"]], pages
 
 
-async def takeover(site):
-    """A call whose owner is unplugged keeps its quality, and has one timeline once that is back."""
-    nodes = await relaying_site(site, ["member"] * 3)
+async def phones():
+    """Returns a carrier's phone. It and its callee send tones."""
     near = await Agent("0305551008", doors=lambda: [VIRTUAL]).listen((CARRIER, 5070))
     far = await Agent("far", doors=near.doors).listen(FAR)
     near.new_call, far.new_call = partial(Voice, hz=400), partial(Voice, hz=600)
-    call = await near.call("sip:desk@example.com")
+    return near
+
+
+async def engine_failure(site):
+    """The timeline has the failure of an engine, and the packets before and after it add up."""
+    (node,) = await relaying_site(site, ["member"])
+    call = await (await phones()).call("sip:desk@example.com")
+    [row] = await node.rows("calls")
+
+    async def packets():
+        legs = json.loads(await node.command("call", row["key"], "--json")).get("quality")
+        return legs[0]["sent"]["packets"] if legs else 0
+
+    async def has_packets(count):
+        return await packets() >= count
+
+    await until("the engine has 4 s of audio", partial(has_packets, 200))
+    site.engine.kill()
+    await says(node, "lost the audio at the media engine 10.9.0.201:2223", "why", row["key"])
+    site.engine.start()
+    await call.gets(600)
+    assert await packets() > 200
+    await call.end()
+
+
+async def takeover(site):
+    """A call whose owner is unplugged keeps its quality, and has one timeline once that is back."""
+    nodes = await relaying_site(site, ["member"] * 3)
+    call = await (await phones()).call("sip:desk@example.com")
     [row] = await site.holder.rows("calls")
     owner, other, _ = sorted(nodes, key=lambda node: node.name != row["owner"])
     log = Path(f"{owner.name}.state/history/calls.sqlite-wal")
@@ -145,9 +172,7 @@ async def full_disk(site):
     """Calls continue while the history's disk is full, and the history resumes afterwards."""
     run("mkdir -p n1.state/history; mount -t tmpfs -o size=4m,mode=700 tmpfs n1.state/history")
     (node,) = await relaying_site(site, ["member"])
-    near = await Agent("0305551008", doors=lambda: [VIRTUAL]).listen((CARRIER, 5070))
-    far = await Agent("far", doors=near.doors).listen(FAR)
-    near.new_call, far.new_call = partial(Voice, hz=400), partial(Voice, hz=600)
+    near = await phones()
     await (await near.call("sip:before@example.com")).end()
     await says(node, "ended the call", "why", "--to", "before")
 
@@ -294,6 +319,7 @@ async def page(site):
 
 SCENES = {
     "history-timeline": timeline,
+    "history-engine": engine_failure,
     "history-takeover": takeover,
     "history-full-disk": full_disk,
     "history-application": application,

@@ -28,9 +28,9 @@ impl NumberSearch {
         let digits = text
             .replace("(0)", "")
             .replace(|letter: char| !letter.is_ascii_digit(), "");
-        let is_written_number = text
-            .chars()
-            .all(|letter| letter.is_ascii_digit() || " \u{a0}+-./()".contains(letter));
+        // A pasted number may have any kind of dash or space, and invisible marks.
+        let is_of_uri = |letter: char| letter.is_alphabetic() || "@:;=_*#".contains(letter);
+        let is_written_number = !text.trim_start_matches("tel:").contains(is_of_uri);
         if digits.is_empty() || !is_written_number || text.parse::<IpAddr>().is_ok() {
             return Self::Text(text.to_owned());
         }
@@ -106,6 +106,8 @@ mod tests {
             "(030) 555 10 08",
             "030/5551008",
             "5551008",
+            "tel:+49305551008",
+            "\u{202a}030\u{2013}555\u{202f}1008\u{202c}",
         ];
         let uris = [
             "sip:+49305551008@example.com;user=phone",

@@ -88,6 +88,13 @@ pub enum CallEvent {
         /// Its file or URL. It is `None` for spoken text.
         name: Option<String>,
     },
+    /// The call's media engine has failed, has lost the call's session, or is being drained.
+    EngineLost {
+        /// Its `ng` address.
+        engine: String,
+        /// Whether it still works, and is only being drained.
+        is_draining: bool,
+    },
     /// A service that the call uses has failed. It is listed with the call's errors.
     Error {
         /// The kind of service.

@@ -124,7 +124,7 @@ pub struct Anchor {
 }
 
 impl Anchor {
-    /// Returns the position of a packet of this stream, unless its timestamp is far from its arrival.
+    /// Returns the position of one of its packets, unless the timestamp is far from the arrival.
     ///
     /// A packet that deviates too much is moved only as far as the limit, and from twice the limit
     /// on gradually to its arrival. Members have slightly different arrival times, so a jump at a

@@ -75,6 +75,7 @@
  *   | { kind: 'transfer', method: string, by: string, to: string, status: number }
  *   | { kind: 'hung_up', is_outgoing: boolean }
  *   | { kind: 'webhook', event: string, commands: string[], took_ms: number }
+ *   | { kind: 'engine_lost', engine: string, is_draining: boolean }
  *   | { kind: 'prompt', name: string | null }} CallEvent
  */
 /** @typedef {{ at_us: number, member: string, text: string, count: number }} CallError */

@@ -58,6 +58,7 @@ function describeEvent(event) {
     case 'routed': return `matched route ${event.route}`
     case 'skipped': return `did not dial ${event.target}, because peer ${event.peer} is down or at a limit`
     case 'transfer': return `${event.method} transfer by ${event.by} to ${event.to}: ${event.status}`
+    case 'engine_lost': return `${event.is_draining ? 'began to move the audio from the draining' : 'lost the audio at the'} media engine ${event.engine}`
     case 'prompt': return `played ${event.name ?? 'spoken text'}`
     case 'webhook': return `sent ${event.event} to the application, which took ${duration(event.took_ms)}: ${event.commands.join(', ') || 'no command'}`
     default: return null

@@ -7,6 +7,7 @@
 
 use std::path::Path;
 
+use callring_proto::app::Reason;
 use callring_proto::io::NumberSearch;
 use callring_runtime::quality::LegQuality;
 use rusqlite::types::Value;
@@ -144,12 +145,12 @@ fn insert_call(
         digits,
         end.started_us(at_us).cast_signed(),
         LegQuality::lowest_mos(&end.quality).map(|mos| mos.0),
-        end.reason.is_some_and(|reason| reason.is_failure()),
+        end.reason.is_some_and(Reason::is_failure),
         end.method
             .as_deref()
             .is_none_or(|method| method == "INVITE"),
         id,
-        end.reason.map(|reason| reason.code()),
+        end.reason.map(Reason::code),
         peers,
         caller,
         callee,

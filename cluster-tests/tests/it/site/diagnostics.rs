@@ -15,6 +15,7 @@ scenarios! {
 
     mod rtpengine {
         "history-timeline" => timeline_and_one_way_audio_outlast_a_restart_of_all_nodes,
+        "history-engine" => timeline_has_an_engine_failure_and_the_packets_add_up,
         "history-takeover" => timeline_and_quality_continue_after_the_owner_is_unplugged,
         "history-full-disk" => full_disk_drops_history_and_no_call,
         "history-application" => webhook_call_has_its_events_and_quality_but_no_digits,

@@ -201,7 +201,7 @@ impl CallRunner<'_> {
             to: first.to,
             source: first.remote,
             destination: callee.and_then(|(_, leg)| leg.remote_address()),
-            target: callee.map(|(_, leg)| uri_of(&leg.dialog().remote_uri)),
+            target: callee.map(|(_, leg)| shown_uri(&uri_of(&leg.dialog().remote_uri))),
             source_peer,
             destination_peer: callee.and_then(|(id, _)| peer_of(id)),
             user: call.user.as_deref().map(|(_, user)| user.clone()),

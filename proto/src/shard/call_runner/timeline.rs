@@ -83,9 +83,12 @@ impl CallRunner<'_> {
     }
 }
 
-/// Returns a URI without its password and its headers, which may contain credentials.
+/// Returns a URI without its password, its parameters and its headers, which may contain a PIN or
+/// other credentials.
 pub(super) fn shown_uri(uri: &str) -> String {
-    let uri = uri.split_once('?').map_or(uri, |(uri, _)| uri);
+    let host_at = uri.find('@').unwrap_or(0);
+    let end = uri[host_at..].find([';', '?']);
+    let uri = end.map_or(uri, |end| &uri[..host_at + end]);
     if let Some((login, host)) = uri.split_once('@')
         && let Some((password_at, _)) = login.match_indices(':').nth(1)
     {
@@ -131,8 +134,8 @@ mod tests {
 
     #[test]
     fn uri_is_shown_without_credentials() {
-        let uri = "sip:alice:secret@example.com:5060;lr?Authorization=x";
-        assert_eq!(shown_uri(uri), "sip:alice@example.com:5060;lr");
+        let uri = "sip:alice:secret@example.com:5060;pin=1?Authorization=x";
+        assert_eq!(shown_uri(uri), "sip:alice@example.com:5060");
         assert_eq!(shown_uri("sip:[::1]:5060"), "sip:[::1]:5060");
     }
 }

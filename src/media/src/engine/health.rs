@@ -17,7 +17,7 @@ use std::time::Duration;
 use callring_apps::media_commands::MediaEvent;
 use callring_proto::app::SignalError;
 use callring_proto::base::ids::CallId;
-use callring_proto::io::{ControlRequest, ControlResponse};
+use callring_proto::io::{CallEvent, ControlRequest, ControlResponse};
 use callring_runtime::node::Node;
 use callring_runtime::util::{JoinSetExt as _, locked};
 use serde_json::json;
@@ -177,6 +177,8 @@ pub(crate) fn is_call_gone(result: &Result<(), SignalError>) -> bool {
 pub(crate) async fn monitor_calls(engines: Engines, engine: Arc<Engine>, node: Node) {
     // The index in `tracked_calls` of the calls that the current round checks.
     let mut offset = 0;
+    // The calls whose timeline has the engine's current failure or drain.
+    let mut noted = BTreeSet::new();
     loop {
         let has_connectivity_changed =
             timeout(CHECK_INTERVAL, engine.connectivity_changed.notified())
@@ -184,6 +186,13 @@ pub(crate) async fn monitor_calls(engines: Engines, engine: Arc<Engine>, node: N
                 .is_ok();
         let tracked = locked(&engine.tracked_calls).clone();
         locked(&engine.optional_calls).retain(|key| locked(&engine.tracked_calls).contains(key));
+
+        if engine.is_up() && !engines.should_evacuate(&engine) {
+            noted.clear();
+        } else {
+            note_loss(&engine, &node, tracked.difference(&noted), engine.is_up());
+            noted.clone_from(&tracked);
+        }
 
         let may_have_restarted = || has_connectivity_changed && engine.is_up();
         if engines.should_evacuate(&engine) || may_have_restarted() {
@@ -218,10 +227,27 @@ pub(crate) async fn monitor_calls(engines: Engines, engine: Arc<Engine>, node: N
         }
 
         lost.retain(|key| locked(&engine.tracked_calls).contains(key));
+        note_loss(&engine, &node, lost.iter(), false);
         signal_lost_in_batches(&engine, &node, lost).await;
         if let Some(listed) = listed {
             *locked(&engine.last_listed_calls) = listed;
         }
+    }
+}
+
+/// Adds the loss of the engine to the timelines of these calls.
+fn note_loss<'a>(
+    engine: &Engine,
+    node: &Node,
+    calls: impl Iterator<Item = &'a CallId>,
+    is_draining: bool,
+) {
+    for key in calls {
+        let event = CallEvent::EngineLost {
+            engine: engine.config.name(),
+            is_draining,
+        };
+        node.tasks().errors().timelines().add(*key, event);
     }
 }
 

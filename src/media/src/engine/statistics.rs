@@ -4,6 +4,7 @@
 //! describe the audio that it receives. rtpengine 12 lists SSRCs for each stream, and later
 //! versions for each media section. rtpengine 10 names only the current one.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -19,6 +20,11 @@ use super::{Engine, EngineId, Engines};
 
 /// The longest time for which a sample delays the deletion of an endpoint.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
+/// The longest usual interval of RTCP. The engine lists only some reports of a long call, so the
+/// latest of those may be older than the latest that it has counted.
+const REPORT_LAG_MAX_S: u64 = 7;
+/// The cumulative loss has 24 bits with a sign. Duplicated packets make it negative.
+const CUMULATIVE_LOSS_SIGN: u64 = 1 << 23;
 const DEFAULT_PACKET_TIME: Duration = Duration::from_millis(20);
 const RTP_HEADER_BYTES: u64 = 12;
 /// The payload of 10 ms at 64 kbit/s.
@@ -40,6 +46,9 @@ pub(crate) fn endpoint_of(tag: &str) -> Option<MediaEndpoint> {
 /// Reads the response to a query.
 fn read_samples(engine: EngineId, response: &Value) -> Vec<Sample> {
     let tags = response["tags"].as_object().into_iter().flatten();
+    let medias = tags.clone().flat_map(|(_, state)| list(&state["medias"]));
+    let now_s = medias.map(last_packet_s).max().unwrap_or(0);
+
     tags.filter_map(|(tag, state)| {
         let stream = format!(
             "{engine} {} {tag} {}",
@@ -47,15 +56,30 @@ fn read_samples(engine: EngineId, response: &Value) -> Vec<Sample> {
         );
         let mut medias = state["medias"].as_array()?.iter();
         let audio = medias.find(|media| media["type"] == "audio")?;
-        read_sample(endpoint_of(tag)?, stream, audio, &response["SSRC"])
+        let created_s = state["created"].as_u64().unwrap_or(0);
+        let times_s = created_s..now_s;
+        read_sample(endpoint_of(tag)?, stream, times_s, audio, &response["SSRC"])
     })
     .collect()
 }
 
-/// Returns `None` for an endpoint that has not sent its SDP.
+fn list(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+/// Returns the engine's time of the latest RTP or RTCP packet of a media section.
+fn last_packet_s(media: &Value) -> u64 {
+    let streams = list(&media["streams"]).iter();
+    let times = streams.filter_map(|stream| stream["last packet"].as_u64());
+    times.max().unwrap_or(0)
+}
+
+/// Returns `None` for an endpoint that has not sent its SDP. `times_s` reaches from the creation of
+/// its tag to the call's latest packet.
 fn read_sample(
     endpoint: MediaEndpoint,
     stream: String,
+    times_s: Range<u64>,
     media: &Value,
     by_ssrc: &Value,
 ) -> Option<Sample> {
@@ -69,14 +93,17 @@ fn read_sample(
     let source = rtp.get("ingress SSRCs").unwrap_or(&media["ingress SSRCs"]);
     let source = &source[0];
     let ssrc = source["SSRC"].as_u64().or(rtp["SSRC"].as_u64());
-    let reports = ssrc.and_then(|ssrc| read_reports(&by_ssrc[ssrc.to_string()]["average MOS"]));
+    let reports = ssrc.and_then(|ssrc| read_reports(&by_ssrc[ssrc.to_string()], times_s.end));
 
     let codec = media["codec"].as_str();
-    let flags = media["flags"].as_array().map_or(&[][..], Vec::as_slice);
-    let has_flag = |name: &str| flags.iter().any(|flag| flag == name);
+    let has_flag = |name: &str| list(&media["flags"]).iter().any(|flag| flag == name);
+    let last_s = last_packet_s(media);
     Some(Sample {
         endpoint,
         stream,
+        // The engine rounds its times down to seconds.
+        age: Duration::from_secs(last_s.saturating_sub(times_s.start) + 1),
+        silence: Duration::from_secs(times_s.end.saturating_sub(last_s)),
         codec: codec.map(str::to_owned),
         packet_time: packet_time(codec, &rtp["stats"]).unwrap_or(DEFAULT_PACKET_TIME),
         is_two_way: has_flag("send") && has_flag("recv"),
@@ -95,10 +122,21 @@ fn read_sequence(source: &Value) -> Option<SequenceState> {
     })
 }
 
-fn read_reports(mean: &Value) -> Option<ReceiverReports> {
+fn read_reports(source: &Value, now_s: u64) -> Option<ReceiverReports> {
+    let mean = &source["average MOS"];
+    let latest = list(&source["MOS progression"]["entries"]).last();
+    let reported_s = latest.and_then(|report| report["reported at"].as_u64());
+    let lag_s = reported_s.map_or(0, |at_s| now_s.saturating_sub(at_s));
+    let cumulative_loss = source["cumulative loss"].as_u64()?;
+
     Some(ReceiverReports {
         count: mean["samples"].as_u64().filter(|count| *count > 0)?,
         loss_percent: mean["packet loss"].as_u64()?,
+        cumulative_loss: match cumulative_loss {
+            CUMULATIVE_LOSS_SIGN.. => 0,
+            lost => lost,
+        },
+        lag: Duration::from_secs(lag_s.min(REPORT_LAG_MAX_S)),
         jitter_ms: mean["jitter"].as_u64()?,
         round_trip_us: mean["round-trip time leg"].as_u64().filter(|us| *us > 0),
     })
@@ -185,7 +223,7 @@ mod tests {
         });
         let unanswered = json!({"type": "audio", "streams": [{"stats": {"packets": 0}}]});
         let response = json!({
-            "SSRC": {"111": {"average MOS": mean}},
+            "SSRC": {"111": {"average MOS": mean, "cumulative loss": 14}},
             "tags": {
                 "caller-1": {"medias": [extend(media.clone(), in_media)]},
                 "callee-1": {"medias": [unanswered]},

@@ -164,6 +164,8 @@ impl HoldPlayer {
         };
         match play.await {
             Ok(()) => self.errors.succeeded(&service, began),
+            // A quick answer or a hang-up may have deleted the endpoint meanwhile.
+            Err(_) if session.query_stream(tag).await.is_err() => {}
             Err(error) => self.errors.report(&service, Some(key), &error),
         }
     }

@@ -139,12 +139,22 @@ impl QualityLedger {
 
         let mut state = locked(&self.0.state);
         let streams = &mut state.call(key, now).streams;
+        let index_of = |streams: &[StreamTally], sample: &Sample| {
+            let mut known = streams.iter();
+            known.position(|known| known.latest.stream == sample.stream)
+        };
+
+        let starting = samples.iter().filter(|sample| {
+            index_of(streams, sample).is_none_or(|index| !streams[index].has_started())
+        });
+        let first_audio = starting.map(Sample::audio_time).max().unwrap_or_default();
+
         for sample in samples {
-            let is_same = |known: &StreamTally| known.latest.stream == sample.stream;
-            match streams.iter().position(is_same) {
-                Some(index) => streams[index].update(sample, now),
-                None if streams.len() < STREAMS_MAX => streams.push(StreamTally::new(sample, now)),
-                None => {}
+            if index_of(streams, &sample).is_none() && streams.len() < STREAMS_MAX {
+                streams.push(StreamTally::new(&sample, now));
+            }
+            if let Some(index) = index_of(streams, &sample) {
+                streams[index].update(sample, first_audio, now);
             }
         }
     }
@@ -221,80 +231,106 @@ mod tests {
     /// How an endpoint behaves in a test.
     #[derive(Clone, Copy)]
     struct Endpoint {
-        /// The packets per second that it sends, and those of them that arrive.
+        /// The packets per second that it sends.
         sends: u64,
-        arrives: u64,
-        /// The loss in its receiver reports, if it sends any.
-        reports: Option<u64>,
+        /// How many of them are lost by a given second.
+        lost: fn(u64) -> u64,
+        /// The cumulative loss in its receiver reports, if it sends any.
+        reports: Option<fn(u64) -> u64>,
     }
 
     const HEALTHY: Endpoint = Endpoint {
         sends: 50,
-        arrives: 50,
-        reports: Some(0),
+        lost: |_| 0,
+        reports: Some(|_| 0),
     };
     const LOSES_SENT: Endpoint = Endpoint {
-        arrives: 40,
+        lost: |second| 10 * second,
         ..HEALTHY
     };
     const REPORTS_LOSS: Endpoint = Endpoint {
-        reports: Some(20),
+        reports: Some(|second| 10 * second),
         ..HEALTHY
     };
 
     /// Samples a caller and a callee at these seconds. The engine `old` has no sequence numbers.
     fn sample(ledger: &QualityLedger, engine: &str, pair: [Endpoint; 2], seconds: &[u64]) {
         let start = Instant::now();
-        for second in seconds {
-            let sample = |(endpoint, plan): (MediaEndpoint, Endpoint)| Sample {
-                endpoint,
-                stream: format!("{engine} {endpoint:?}"),
-                codec: Some("PCMU/8000".into()),
-                packet_time: Duration::from_millis(20),
-                is_two_way: true,
-                packets_in: plan.arrives * second,
-                packets_out: None,
-                sequence: (engine != "old").then_some(SequenceState {
-                    ssrc: 7,
-                    number: (65_400 + plan.sends * second) as u16,
-                    packets: plan.arrives * second,
-                }),
-                reports: plan.reports.map(|loss_percent| ReceiverReports {
-                    count: 2,
-                    loss_percent,
-                    jitter_ms: 5,
-                    round_trip_us: Some(30_000),
-                }),
+        for &second in seconds {
+            let sample = |(endpoint, plan): (MediaEndpoint, Endpoint)| {
+                let arrived = |second| plan.sends * second - (plan.lost)(second);
+                let mut earlier = (0..second).rev();
+                let last_s = earlier.find(|at| arrived(*at) < arrived(second));
+                let last_s = last_s.map_or(0, |at| at + 1);
+                Sample {
+                    endpoint,
+                    stream: format!("{engine} {endpoint:?}"),
+                    age: Duration::from_secs(last_s),
+                    silence: Duration::from_secs(second - last_s),
+                    codec: Some("PCMU/8000".into()),
+                    packet_time: Duration::from_millis(20),
+                    is_two_way: true,
+                    packets_in: arrived(second),
+                    packets_out: None,
+                    sequence: (engine != "old").then_some(SequenceState {
+                        ssrc: 7,
+                        number: (65_400 + plan.sends * last_s) as u16,
+                        packets: arrived(second),
+                    }),
+                    reports: plan.reports.map(|lost| ReceiverReports {
+                        count: 2,
+                        loss_percent: if lost(second) > 0 { 30 } else { 0 },
+                        cumulative_loss: lost(second),
+                        lag: Duration::ZERO,
+                        jitter_ms: 5,
+                        round_trip_us: Some(30_000),
+                    }),
+                }
             };
             let endpoints = [MediaEndpoint::Caller, MediaEndpoint::Callee];
             let samples = endpoints.into_iter().zip(pair).map(sample).collect();
-            ledger.add(KEY, samples, start + Duration::from_secs(*second));
+            ledger.add(KEY, samples, start + Duration::from_secs(second));
         }
     }
 
-    fn problems(engine: &str, pair: [Endpoint; 2], seconds: &[u64]) -> Vec<String> {
-        let ledger = QualityLedger::default();
-        sample(&ledger, engine, pair, seconds);
-        let legs = ledger.report(KEY, FACTS).into_iter();
-        legs.flat_map(|leg| leg.problems).collect()
+    /// Requires the same problems with both kinds of engine.
+    #[track_caller]
+    fn assert_problems(pair: [Endpoint; 2], seconds: &[u64], expected: &[&str]) {
+        for engine in ["old", "new"] {
+            let ledger = QualityLedger::default();
+            sample(&ledger, engine, pair, seconds);
+            let legs = ledger.report(KEY, FACTS).into_iter();
+            let problems = Vec::from_iter(legs.flat_map(|leg| leg.problems));
+            assert_eq!(problems, expected, "{engine}");
+        }
     }
+
+    const FROM_CALLER: &str = "20.0 % loss from caller (peer carrier) to the media engine";
+    const TO_CALLEE: &str = "20.0 % loss from the media engine to callee";
 
     #[test]
     fn loss_is_attributed_to_its_leg_and_direction() {
-        for engine in ["old", "new"] {
-            assert_eq!(problems(engine, [HEALTHY; 2], &[1, 10]), [""; 0]);
-            assert_eq!(
-                problems(engine, [LOSES_SENT, REPORTS_LOSS], &[1, 10]),
-                ["20.0 % loss from caller (peer carrier) to the media engine"]
-            );
-            assert_eq!(
-                problems(engine, [HEALTHY, REPORTS_LOSS], &[1, 10]),
-                ["20.0 % loss from the media engine to callee"]
-            );
-            assert_eq!(
-                problems(engine, [LOSES_SENT, REPORTS_LOSS], &[10]),
-                ["20.0 % loss in the audio for callee, on this leg or the other"]
-            );
+        for seconds in [&[1, 10][..], &[10]] {
+            assert_problems([HEALTHY; 2], seconds, &[]);
+            assert_problems([LOSES_SENT, REPORTS_LOSS], seconds, &[FROM_CALLER]);
+            assert_problems([HEALTHY, REPORTS_LOSS], seconds, &[TO_CALLEE]);
+        }
+    }
+
+    #[test]
+    fn outage_is_attributed_also_if_it_has_preceded_a_takeover() {
+        let outage = |second: u64| 50 * (second.clamp(10, 30) - 10);
+        let sender = Endpoint {
+            lost: outage,
+            ..HEALTHY
+        };
+        let receiver = Endpoint {
+            reports: Some(outage),
+            ..HEALTHY
+        };
+        for seconds in [&[1, 9, 18, 27, 36, 100][..], &[40, 100]] {
+            assert_problems([sender, receiver], seconds, &[FROM_CALLER]);
+            assert_problems([HEALTHY, receiver], seconds, &[TO_CALLEE]);
         }
     }
 
@@ -302,20 +338,33 @@ mod tests {
     fn silence_suppression_is_not_loss() {
         let pausing = Endpoint {
             sends: 30,
-            arrives: 30,
             ..HEALTHY
         };
-        for engine in ["old", "new"] {
-            assert_eq!(problems(engine, [pausing, HEALTHY], &[1, 10]), [""; 0]);
-        }
+        assert_problems([pausing, HEALTHY], &[1, 10], &[]);
+    }
+
+    #[test]
+    fn audio_that_stops_is_one_way_and_has_the_lowest_score() {
+        let stopping = Endpoint {
+            lost: |second| 50 * second.saturating_sub(12),
+            ..HEALTHY
+        };
+        let problem = "one-way audio: no audio from caller (peer carrier) has reached the media \
+                       engine in the last 21 s";
+        assert_problems([stopping, HEALTHY], &[1, 10, 33], &[problem]);
+
+        let ledger = QualityLedger::default();
+        sample(&ledger, "old", [stopping, HEALTHY], &[1, 10, 33]);
+        let legs = ledger.report(KEY, FACTS);
+        assert_eq!(LegQuality::lowest_mos(&legs), Some(Tenths(10)));
     }
 
     #[test]
     fn silent_endpoint_has_one_way_audio_once_the_call_is_answered() {
         let silent = Endpoint {
             sends: 0,
-            arrives: 0,
             reports: None,
+            ..HEALTHY
         };
         let ledger = QualityLedger::default();
         sample(&ledger, "old", [HEALTHY, silent], &[1, 10]);

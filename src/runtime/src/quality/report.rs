@@ -57,7 +57,7 @@ pub struct LegQuality {
     pub sent: DirectionQuality,
     /// The audio that the endpoint receives.
     pub received: DirectionQuality,
-    /// Whether the endpoint has been sent audio, and has sent none.
+    /// Whether the endpoint has been sent audio, and has sent none or has stopped sending.
     pub one_way: bool,
     /// What is wrong, in words.
     pub problems: Vec<String>,
@@ -117,7 +117,10 @@ impl fmt::Display for DirectionQuality {
         let reported = self.reported_loss_percent;
         let reported = reported.filter(|loss| Some(*loss) != self.loss_percent);
         let figures = [
-            self.packets.map(|count| format!("{count} packets")),
+            self.packets.map(|count| match count {
+                1 => "1 packet".to_owned(),
+                _ => format!("{count} packets"),
+            }),
             self.loss_percent.map(|loss| format!("{loss} % loss")),
             reported.map(|loss| format!("{loss} % loss end to end")),
             self.jitter_ms.map(|ms| format!("jitter {ms} ms")),

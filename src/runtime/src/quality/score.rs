@@ -3,14 +3,20 @@
 //! Gaps in an endpoint's sequence numbers are loss between it and the engine. An endpoint's RTCP
 //! reports the loss over both legs, so the loss on the way to it is what remains of that.
 //!
-//! If the engine reports no sequence numbers, an endpoint's loss is the part of its partner's
-//! report that is also missing from its packet rate.
+//! For a time without sequence numbers, an endpoint's loss is the part of its partner's report that
+//! is also missing from its packet rate. rtpengine 10 reports none, and a call's new owner lacks
+//! the earlier ones.
+
+use std::time::Duration;
 
 use super::report::{DirectionQuality, LOSSY, LegQuality, Tenths};
 use super::sample::{Arrivals, ReceiverReports, StreamTally};
 
 /// An endpoint that sends nothing has one-way audio once it was sent this many packets, or 5 s.
 const ONE_WAY_PACKETS: u64 = 250;
+/// An endpoint that stops sending has one-way audio after two intervals of RTCP.
+const ONE_WAY_SILENCE: Duration = Duration::from_secs(10);
+const MOS_MIN: f64 = 1.0;
 /// The delay of packetisation and of a jitter buffer at its minimum.
 const FIXED_DELAY_MS: f64 = 40.0;
 /// The E-model's robustness of G.711 with packet loss concealment.
@@ -27,7 +33,12 @@ pub(super) struct LegTotals {
     packets_out: Option<u64>,
     by_sequence: Arrivals,
     by_time: Arrivals,
+    /// The time since its last packet, if it has sent any.
+    silence: Option<Duration>,
     reports: Vec<ReceiverReports>,
+    /// The packets for the endpoint that its reports cover, and the number of later ones.
+    reported: Arrivals,
+    unreported: u64,
 }
 
 impl LegTotals {
@@ -44,7 +55,15 @@ impl LegTotals {
         }
         self.by_sequence.add(stream.by_sequence);
         self.by_time.add(stream.by_time);
+        if sample.packets_in > 0 {
+            self.silence = Some(sample.silence.min(self.silence.unwrap_or(Duration::MAX)));
+        }
+
         self.reports.extend(sample.reports);
+        if let Some((reported, unreported)) = stream.reported() {
+            self.reported.add(reported);
+            self.unreported += unreported;
+        }
     }
 
     /// Returns the mean of a figure over all receiver reports that have it.
@@ -60,59 +79,82 @@ impl LegTotals {
         (count > 0.0).then(|| sum / count)
     }
 
-    fn reported_loss(&self) -> Option<f64> {
-        self.mean(|reports| Some(reports.loss_percent))
+    /// Returns the packets that the endpoint has missed, if its loss has continued since its latest
+    /// report.
+    fn extrapolated_loss(&self) -> Option<u64> {
+        let due = self.reported.expected + self.unreported;
+        (self.reported.missing() * due).checked_div(self.reported.expected)
     }
+}
+
+/// The loss between an endpoint and the engine.
+#[derive(Clone, Copy)]
+struct SentLoss {
+    packets: u64,
+    percent: f64,
 }
 
 /// Returns the quality of each leg. Only an answered call can have one-way audio.
 pub(super) fn score(legs: &[LegTotals], is_answered: bool) -> Vec<LegQuality> {
     let others = |index| (0..legs.len()).filter(move |other| *other != index);
     let sent_losses = Vec::from_iter(legs.iter().enumerate().map(|(index, leg)| {
-        let reports = others(index).filter_map(|other| legs[other].reported_loss());
-        sent_loss(leg, reports.reduce(f64::max))
+        let reports = others(index).filter_map(|other| legs[other].extrapolated_loss());
+        sent_loss(leg, reports.max())
     }));
 
     let score_leg = |(index, leg): (usize, &LegTotals)| {
-        let mut senders = others(index).filter(|other| legs[*other].packets_in > 0);
-        let upstream_loss = senders.try_fold(0.0, |worst, other| {
-            Some(f64::max(worst, sent_losses[other]?))
-        });
+        let senders = others(index).filter(|other| legs[*other].packets_in > 0);
+        let upstream_loss = senders.map(|other| Some(sent_losses[other]?.packets)).sum();
+        let sent_loss = sent_losses[index].map(|loss| loss.percent);
+        let mut quality = figures(leg, sent_loss, upstream_loss);
+
         let forwarded = others(index).map(|other| legs[other].packets_in).max();
         let packets_out = leg.packets_out.or(forwarded).unwrap_or(0);
+        let is_silent = match leg.silence {
+            Some(silence) => silence >= ONE_WAY_SILENCE,
+            None => packets_out >= ONE_WAY_PACKETS,
+        };
+        if is_answered && leg.is_two_way && is_silent {
+            quality.one_way = true;
+            quality.sent.mos = Some(MOS_MIN.into());
+        }
 
-        let mut quality = figures(leg, sent_losses[index], upstream_loss);
-        quality.one_way =
-            is_answered && leg.is_two_way && leg.packets_in == 0 && packets_out >= ONE_WAY_PACKETS;
-        quality.problems = problems(&quality);
+        quality.problems = problems(&quality, leg.silence);
         quality
     };
     legs.iter().enumerate().map(score_leg).collect()
 }
 
-/// Returns the loss between an endpoint and the engine, in percent.
-fn sent_loss(leg: &LegTotals, reported_by_partner: Option<f64>) -> Option<f64> {
-    if let Some(loss) = leg.by_sequence.missing_percent() {
-        return Some(loss);
-    }
+/// `reported_by_partner` is the number of packets that the other endpoint has missed.
+fn sent_loss(leg: &LegTotals, reported_by_partner: Option<u64>) -> Option<SentLoss> {
+    let in_sequence = leg.by_sequence.missing();
+    let Some(reported) = reported_by_partner.filter(|_| leg.packets_in > 0) else {
+        return Some(SentLoss {
+            packets: in_sequence,
+            percent: leg.by_sequence.missing_percent()?,
+        });
+    };
 
-    let reported = reported_by_partner.filter(|_| leg.packets_in > 0)?;
-    match leg.by_time.missing_percent() {
-        Some(missing) => Some(missing.min(reported)),
-        None => (reported == 0.0).then_some(0.0),
-    }
+    let unexplained = reported.saturating_sub(in_sequence);
+    let packets = in_sequence + leg.by_time.missing().min(unexplained);
+    Some(SentLoss {
+        packets,
+        percent: 100.0 * packets as f64 / (leg.packets_in + packets) as f64,
+    })
 }
 
-/// `upstream_loss` is the loss that the audio for this leg has had before it reached the engine.
-fn figures(leg: &LegTotals, sent_loss: Option<f64>, upstream_loss: Option<f64>) -> LegQuality {
-    let reported_loss = leg.reported_loss();
-    let received_loss = reported_loss.and_then(|reported| match upstream_loss {
-        Some(upstream) if upstream < reported => {
-            Some(100.0 * (reported - upstream) / (100.0 - upstream))
+/// `upstream_loss` counts the packets for this leg that were lost before they reached the engine.
+fn figures(leg: &LegTotals, sent_loss: Option<f64>, upstream_loss: Option<u64>) -> LegQuality {
+    let reported_loss = leg.reported.missing_percent();
+    let lost = leg.reported.missing();
+    let received_loss = match upstream_loss {
+        None if lost > 0 => None,
+        _ => Arrivals {
+            expected: leg.reported.expected - upstream_loss.unwrap_or(0).min(lost),
+            arrived: leg.reported.arrived,
         }
-        None if reported > 0.0 => None,
-        _ => Some(0.0),
-    });
+        .missing_percent(),
+    };
     let jitter_ms = leg.mean(|reports| Some(reports.jitter_ms));
     let round_trip_ms = leg.mean(|reports| reports.round_trip_us).map(|us| us / 1e3);
     let network_delay_ms = round_trip_ms.unwrap_or(0.0) / 2.0;
@@ -150,10 +192,10 @@ fn mos(loss_percent: f64, delay_ms: f64) -> Tenths {
     let rating = (93.2 - delay_impairment - loss_impairment).max(0.0);
 
     let mos = 1.0 + 0.035 * rating + 7e-6 * rating * (rating - 60.0) * (100.0 - rating);
-    mos.max(1.0).into()
+    mos.max(MOS_MIN).into()
 }
 
-fn problems(quality: &LegQuality) -> Vec<String> {
+fn problems(quality: &LegQuality, silence: Option<Duration>) -> Vec<String> {
     let leg = match &quality.peer {
         Some(peer) => format!("{} (peer {peer})", quality.leg),
         None => quality.leg.clone(),
@@ -162,8 +204,10 @@ fn problems(quality: &LegQuality) -> Vec<String> {
 
     let mut problems = Vec::new();
     if quality.one_way {
+        let period = silence.map(|silence| format!(" in the last {} s", silence.as_secs()));
+        let period = period.unwrap_or_default();
         problems.push(format!(
-            "one-way audio: no audio from {leg} has reached the media engine"
+            "one-way audio: no audio from {leg} has reached the media engine{period}"
         ));
     }
     if let Some(loss) = heavy(quality.sent.loss_percent) {

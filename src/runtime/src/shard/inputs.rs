@@ -64,7 +64,7 @@ impl<M: ShardMachine> ShardLoop<M> {
     }
 
     /// Processes the timers if the shard's `deadline` is due. Its lateness reveals a stall of the
-    /// process. Returns true if the stall was so long that the queued datagrams have been discarded.
+    /// process. Returns true if the stall was so long that the queued datagrams were discarded.
     pub(super) fn process_timers(&mut self, deadline: Option<Instant>, now: Instant) -> bool {
         let last_checked_at = std::mem::replace(&mut self.timers_checked_at, now);
         let Some(due) = deadline.filter(|due| *due <= now) else {
