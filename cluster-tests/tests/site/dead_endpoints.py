@@ -10,6 +10,7 @@ from studio import SO_TIMESTAMP, Puppet, Studio, Voice
 
 # The time within which a dead endpoint's leg ends, with a margin for a takeover on a busy machine.
 LOST_WITHIN_S = 55
+PRIVATE, NEW_PUBLIC = "192.168.1.5", "10.9.0.31"
 
 
 def die(call: Voice) -> None:
@@ -17,13 +18,14 @@ def die(call: Voice) -> None:
     call.agent.send = lambda *_: None
 
 
-def change_port(call: Voice) -> None:
-    """Moves the endpoint's RTP without signalling, as a router does that has lost its mappings."""
+def reconnect_router(call: Voice) -> None:
+    """Moves the RTP of an endpoint behind NAT to a new public address, without signalling."""
+    port = call.socket.getsockname()[1]
     loop = asyncio.get_running_loop()
     loop.remove_reader(call.socket)
     call.socket = socket.socket(type=socket.SOCK_DGRAM)
     call.socket.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMP, 1)
-    call.socket.bind((HERE, next(Voice.PORTS)))
+    call.socket.bind((NEW_PUBLIC, port))
     loop.add_reader(call.socket, call.listen)
 
 
@@ -39,8 +41,9 @@ async def in_application(site: Site) -> None:
     app = Puppet()
     studio = await Studio(site).open(app.table, {})
 
-    async def bridge(user: str) -> tuple[Voice, Voice]:
-        near, far = await studio.phone(hz=CALLER_HZ), await studio.phone(hz=CALLEE_HZ)
+    async def bridge(user: str, shown: str = HERE) -> tuple[Voice, Voice]:
+        near = await studio.phone(hz=CALLER_HZ)
+        far = await studio.phone(hz=CALLEE_HZ, shown=shown)
         dial = {"to": f"sip:far@{far.place}", "join": "caller", "keep": "caller"}
         app.orders[user] = [[{"dial": dial}]]
         caller = await near.call(f"sip:{user}@{VIRTUAL}")
@@ -54,7 +57,7 @@ async def in_application(site: Site) -> None:
     caller, dead = await bridge("dead")
     [row] = await site.holder.rows("calls")
     listener, muted = await bridge("muted")
-    partner, moved = await bridge("moved")
+    partner, moved = await bridge("moved", PRIVATE)
 
     muted.humming.cancel()
     die(dead)
@@ -62,7 +65,8 @@ async def in_application(site: Site) -> None:
     died_at = time.monotonic()
 
     await keeps_getting_rtp(caller)
-    change_port(moved)
+    site.has(NEW_PUBLIC)
+    reconnect_router(moved)
     await until(
         "the agent is lost", lambda: causes("dead"), died_at + LOST_WITHIN_S - time.monotonic()
     )

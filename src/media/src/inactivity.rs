@@ -214,7 +214,7 @@ impl Check {
             .engine
             .request_uncached(key, relearn_command(&activity.tag));
         if let Ok(Ok(_)) = timeout(QUERY_TIMEOUT, command).await {
-            tracing::info!(%key, "an endpoint's media now comes from another address");
+            tracing::info!(%key, "an endpoint's media comes from another address; the engine learns it again");
         }
     }
 
