@@ -28,8 +28,11 @@ async def joined(studio, app, user, ours, theirs, then=()):
     caller = await near.call(f"sip:{user}@{VIRTUAL}")
     await caller.gets(400)
     await caller.press(1)
+    pressed_at = caller.sent
     callee = await far.call_for("far")
     await talk(caller, callee)
+    # A new bridge withholds digits for 0.4 s after a menu choice.
+    await until("a second of audio follows the key", lambda: caller.sent >= pressed_at + 50)
     return caller, callee
 
 
