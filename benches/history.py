@@ -53,10 +53,11 @@ def history(quick: bool) -> Iterator[tuple[str, float]]:
         size = sum(file.stat().st_size for file in machine.folder.glob("n1.state/history/*"))
         yield "An `answer` call on disk, kB", size / count / 1e3
 
-        # Each of these reads all calls.
+        # The first finds the oldest calls, and each of the others reads all calls.
         searches = {
             "by time": ["--until", first_second],
             "by number": ["--number", "+49 30 555 1008"],
+            "by another number": ["--number", "+49 30 555 1009"],
             "by peer": ["--peer", "carrier"],
             "by MOS": ["--mos-below", "3"],
         }

@@ -55,8 +55,8 @@ use crate::trace::{
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time limit for queries that may scan a million calls, or read files.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(6);
-/// The time limit for queries that may scan a million calls in the history.
-const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time limit for queries that may read a million calls of the history from the disk.
+const HISTORY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time limit for capture polls. It is short because a slow member delays the next poll of the
 /// others, whose buffered events are lost if they crash.
 const CAPTURE_TIMEOUT: Duration = Duration::from_millis(400);

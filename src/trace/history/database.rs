@@ -46,6 +46,7 @@ const SETUP: &str = "
         PRIMARY KEY (ended_us, position)
     ) WITHOUT ROWID;
     CREATE INDEX IF NOT EXISTS failures ON calls (ended_us, position) WHERE is_failure;
+    CREATE TABLE IF NOT EXISTS longest_call AS SELECT 0 AS duration_us;
     COMMIT;
 ";
 
@@ -91,6 +92,8 @@ fn conditions(
         None => (None, None),
     };
     let in_any_uri = "(instr(caller, ?) OR instr(callee, ?) OR instr(target, ?))";
+    // This lets the scan begin near the time that is searched for, instead of at the latest call.
+    let may_have_started = "ended_us < ? + (SELECT duration_us FROM longest_call)";
     let peer = search.peer.as_ref().map(|peer| format!("\n{peer}\n"));
     let reason = search.reason.map(|reason| reason.code().to_owned());
     let mos = search
@@ -101,6 +104,7 @@ fn conditions(
         ("(ended_us, position) < (?, ?)", cursor),
         ("ended_us >= ?", time(search.since_us)),
         ("started_us < ?", time(search.until_us)),
+        (may_have_started, time(search.until_us)),
         ("mos_tenths < ?", mos),
         ("is_failure", search.failures_only.then(Vec::new)),
         ("is_invite", search.invites_only().then(Vec::new)),
@@ -199,6 +203,11 @@ impl Database {
         }
 
         drop((into_parts, into_calls));
+
+        let ends = parts.iter().filter_map(Part::end);
+        let longest_us = ends.map(|(at_us, end)| at_us - end.started_us(at_us)).max();
+        let sql = "UPDATE longest_call SET duration_us = ?1 WHERE duration_us < ?1";
+        transaction.execute(sql, [longest_us.unwrap_or(0).cast_signed()])?;
         transaction.commit()
     }
 

@@ -30,7 +30,7 @@ use super::search::CallSearch;
 const QUEUE_MAX: usize = 100_000;
 /// The queries that may wait for the thread, and how long each may take.
 const QUERIES_MAX: usize = 32;
-const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Where the history is kept, and how much of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
