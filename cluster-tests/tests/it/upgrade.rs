@@ -155,6 +155,7 @@ impl Cluster {
     fn restart_from_stores(&mut self, binary: &Path) {
         let before = Vec::from_iter(self.owners(0).into_keys());
         assert!(before.len() >= LONG_CALLS, "{} calls", before.len());
+        let addresses = self.nodes.sip_addrs(&ORDER);
         for at in ORDER {
             self.nodes.kill(at);
         }
@@ -168,6 +169,10 @@ impl Cluster {
         let restored = || self.owners(0).keys().eq(&before).then_some(());
         wait_until(TIMEOUT, restored).expect("every call is restored");
         self.request_in_long_calls(&Method::Info);
+        // The nodes have restarted on other ports, and are replaced only once the phones know them.
+        for address in addresses {
+            self.wait_for_target_refreshes(&address.to_string());
+        }
     }
 
     /// Waits until no call has `address` as its target.
