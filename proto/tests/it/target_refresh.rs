@@ -409,7 +409,7 @@ fn member_that_returns_with_another_address_causes_a_refresh() {
     assert_eq!(own_contact(world.last_sent()), 1);
 
     world.change(1, |info| {
-        info.meta.sip = vec!["udp://192.0.2.77:5060".into()]
+        info.meta.sip = vec!["udp://192.0.2.77:5060".into()];
     });
     assert_eq!(world.advance(400 * MS), "UPDATE");
     assert_eq!(own_contact(world.last_sent()), 0);
