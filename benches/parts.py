@@ -13,6 +13,8 @@ import asterisk
 import opensips
 import servers
 from conferences import conferences
+from conversations import conversations
+from detection import detection
 from history import history
 from load import Callers, Crowd, Outcome, measure
 from machine import Broken, Machine, cpu, memory, wait_for
@@ -248,7 +250,7 @@ def turns(_quick: bool) -> Figures:
 # The parts that run by default. Each has a table in docs/performance.md.
 DOCUMENTED = (
     *(rates, shards, wakeups, idle, overload, scaling, held, recovery, redials, deaths),
-    *(stores, history, streams, speech, conferences, twiml, pbx),
+    *(stores, history, streams, speech, conversations, detection, conferences, twiml, pbx),
 )
 PARTS: dict[str, Callable[[bool], Figures]] = {
     part.__name__: part

@@ -74,6 +74,12 @@ class Load:
         self.delays_ms: list[float] = []
         self.mistakes = 0
 
+    def sdp(self) -> str:
+        return (
+            f"v=0\r\no=- 1 1 IN IP4 {self.host}\r\ns=-\r\nc=IN IP4 {self.host}\r\nt=0 0\r\n"
+            "m=audio 6000 RTP/AVP 0 101\r\na=rtpmap:101 telephone-event/8000\r\n"
+        )
+
     def place_call(self, sip: socket.socket, number: int) -> Caller:
         uri = f"sip:{number}@{self.node}"
 
@@ -87,11 +93,7 @@ class Load:
             )
             sip.sendto(message.encode(), (self.node, 5060))
 
-        offer = (
-            f"v=0\r\no=- 1 1 IN IP4 {self.host}\r\ns=-\r\nc=IN IP4 {self.host}\r\nt=0 0\r\n"
-            "m=audio 6000 RTP/AVP 0 101\r\na=rtpmap:101 telephone-event/8000\r\n"
-        )
-        send("INVITE", f"<{uri}>", offer)
+        send("INVITE", f"<{uri}>", self.sdp())
         response = b""
         while not (response.startswith(b"SIP/2.0 200") and uri.encode() in response):
             response = sip.recv(4096)
@@ -110,9 +112,12 @@ class Load:
                 stamp = caller.frame * FRAME_SAMPLES
                 head = struct.pack("!HHII", 0x8000, caller.frame, stamp, caller.number + 1)
                 if caller.frame % TURN_FRAMES == last_spoken:
-                    self.mistakes += caller.spoke_at is not None
-                    caller.spoke_at = time.monotonic()
+                    self.on_utterance_end(caller)
                 rtp.sendto(head + frames[caller.frame % TURN_FRAMES], caller.engine)
+
+    def on_utterance_end(self, caller: Caller) -> None:
+        self.mistakes += caller.spoke_at is not None
+        caller.spoke_at = time.monotonic()
 
     def on_event(self, body: bytes) -> object:
         event = json.loads(body)
@@ -130,12 +135,15 @@ class Load:
         caller.spoke_at = None
         return {"text": "Please call me back tomorrow."}
 
+    def respond(self, head: bytes, body: bytes) -> bytes:
+        handle = self.on_event if head.startswith(b"POST /events") else self.on_utterance
+        return json.dumps(handle(body)).encode()
+
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             while head := await reader.readuntil(b"\r\n\r\n"):
-                respond = self.on_event if head.startswith(b"POST /events") else self.on_utterance
                 body = await reader.readexactly(int(find(r"(?i)content-length: (\d+)", head)))
-                body = json.dumps(respond(body)).encode()
+                body = self.respond(head, body)
                 writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
         except (OSError, EOFError):
             writer.close()
@@ -162,13 +170,15 @@ class Load:
         await self.send_audio(rtp)
 
 
-def measure(callers: int, seconds: int) -> Iterator[tuple[str, float]]:
+def measure(script: str, delay: str, callers: int, seconds: int) -> Iterator[tuple[str, float]]:
+    """Runs `script` as the load, with Debian's Python for its modules. `delay` names its figure."""
     if not shutil.which("espeak-ng"):
         raise Broken("espeak-ng is missing: apt-get install espeak-ng")
     with closing(Machine()) as machine:
         base = f"http://{machine.host(200)}:9000"
-        engine, node = start_node(machine, f'url = "{base}/events", stt_url = "{base}/audio"')
-        program = sys.executable, "-B", __file__, machine.host(1), machine.host(200), callers
+        servers = f'stt_url = "{base}/audio", tts_url = "{base}/speech"'
+        engine, node = start_node(machine, f'url = "{base}/events", {servers}')
+        program = "/usr/bin/python3", "-B", script, machine.host(1), machine.host(200), callers
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": None}
         load = machine.start("load", *program, **pipes)
         read_line(load)
@@ -182,15 +192,16 @@ def measure(callers: int, seconds: int) -> Iterator[tuple[str, float]]:
 
     yield "Callers per core of the node", callers * seconds / own
     yield "CPU time of the node, as a ratio to rtpengine's", own / peer
-    yield "From the end of the pause to the request at p50, ms", results["p50"]
-    yield "From the end of the pause to the request at p99, ms", results["p99"]
+    yield f"{delay} at p50, ms", results["p50"]
+    yield f"{delay} at p99, ms", results["p99"]
     yield "Utterances", results["utterances"]
-    yield "Missing or surplus requests", results["mistakes"]
+    yield "Utterances with a missing or surplus result", results["mistakes"]
     yield "Memory of the node, MB", size / 1e6
 
 
 def speech(quick: bool) -> Iterator[tuple[str, float]]:
-    return measure(CALLERS, 5 if quick else 30)
+    delay = "From the end of the pause to the request"
+    return measure(__file__, delay, CALLERS, 5 if quick else 30)
 
 
 if __name__ == "__main__":

@@ -7,6 +7,10 @@ type Keep = string | string[]
 /** A prompt that could not be played, and why. */
 export type PromptFailure = { name: string, error: string }
 export type Cause = 'bye' | 'hangup' | 'cancelled' | 'rejected' | 'lost'
+export type Inputs = 'none' | 'dtmf' | 'speech' | 'any'
+export type AnsweredBy = 'human' | 'machine_start' | 'machine_end_beep' | 'machine_end_silence' | 'machine_end_other' | 'fax' | 'unknown'
+/** The options of a machine detection. */
+export type Detect = { message_end?: boolean, speech_s?: number, pause_s?: number, silence_s?: number, max_s?: number }
 export type Legs = Record<string, 'ringing' | 'dialing' | 'up'>
 
 /** The record of charges. Its times count from `started_ms`. */
@@ -35,6 +39,7 @@ export interface Events {
   incoming: { leg: string, from: string, from_name: string | null, to: string, uri: string, call_id: string, source?: string, peer: string | null, user: string | null, headers: Headers }
   ringing: { leg: string, status: number }
   answered: { leg: string, status: number, to: string }
+  detected: { leg: string, answered_by: AnsweredBy, ms: number, error?: string }
   redialled: { leg: string, number: number, to: string }
   failed: { leg: string, status: number }
   digits: { leg: string, digits: string, why: 'full' | 'end' | 'time' | 'failed', error?: string, prompt_failed?: PromptFailure }
@@ -42,7 +47,7 @@ export interface Events {
   played: { leg: string, name: string, ms: number, why: 'end' | 'stopped' | 'failed', prompt_failed?: PromptFailure }
   recorded: { leg: string, name: string, ms: number, digit?: string, why: 'key' | 'time' | 'silence' | 'stopped' | 'left' | 'failed', prompt_failed?: PromptFailure }
   transcribed: { name: string, text: string, last: boolean, error?: string }
-  streamed: { leg: string, name?: string, ms: number, why: 'closed' | 'failed' | 'stopped' | 'joined' | 'left', error?: string }
+  streamed: { leg: string, name?: string, ms: number, why: 'closed' | 'failed' | 'stopped' | 'joined' | 'left', handoff?: string, error?: string }
   conference_joined: { leg: string, room: string, conference_id: string, participants: number }
   conference_started: { leg: string, room: string, conference_id: string }
   conference_left: { leg: string, room: string, ms: number, why: 'left' | 'stopped' | 'joined' | 'removed' | 'ended' | 'full' | 'failed', error?: string }
@@ -71,8 +76,8 @@ export interface Commands {
   answer(): this
   /** Refuses the caller: 486 is busy, 404 no such number. */
   reject(status?: number, options?: { headers?: Headers }): this
-  /** Calls one target after the other. Leads to `answered` or `failed`. */
-  dial(to: string | string[], options?: { as?: string, join?: string, keep?: Keep, early_media?: boolean, cut_prompt?: boolean, from?: string, from_name?: string | null, ring_s?: number, on_lost?: 'hangup' | 'redial', headers?: Headers, media?: 'rtp' | 'srtp' | 'webrtc' }): this
+  /** Calls one target after the other. Leads to `answered` or `failed`, and with `detect` to `detected`. */
+  dial(to: string | string[], options?: { as?: string, join?: string, keep?: Keep, early_media?: boolean, cut_prompt?: boolean, from?: string, from_name?: string | null, ring_s?: number, on_lost?: 'hangup' | 'redial', headers?: Headers, media?: 'rtp' | 'srtp' | 'webrtc', detect?: Detect }): this
   /** Plays files or URLs in the place of what plays. Leads to `played`. */
   play(sounds: string | string[], options?: OfLeg & { voice?: string, language?: string }): this
   /** Like `play`, with speech that the application's `tts_url` synthesises. */
@@ -89,6 +94,8 @@ export interface Commands {
   resumeRecording(name?: string | null, options?: OfLeg): this
   /** Connects the leg's audio to a bot, two-way unless `listen` is set. With `name` and `listen` it is a listener, which runs beside the leg's other streams and room. Leads to `streamed`. */
   stream(url?: string | string[] | null, options?: OfLeg & { name?: string, listen?: 'inbound' | 'outbound' | 'both', parameters?: Record<string, string>, connect_first?: boolean }): this
+  /** Connects the leg to a bot that exchanges text. Leads to `streamed`. */
+  conversation(url?: string | string[] | null, options?: OfLeg & { greeting?: string, parameters?: Record<string, string>, connect_first?: boolean, language?: string, tts_language?: string, stt_language?: string, voice?: string, voices?: Record<string, string>, hints?: string[], pause_s?: number, interruptible?: Inputs, greeting_interruptible?: Inputs, report_while_speaking?: Inputs, preemptible?: boolean, digits?: boolean, events?: ('speaker-events' | 'tokens-played')[] }): this
   /** Puts the leg into a room, or changes its options there. null removes `coach` or `bot`. */
   conference(name: string, options?: OfLeg & { muted?: boolean, hold?: boolean, coach?: { call?: string, leg: string } | null, tone?: boolean, music?: string, start_on_entry?: boolean, end_on_exit?: boolean, max?: number, record?: boolean, pass_digits?: boolean, play?: string | string[], bot?: { url?: string | string[], parameters?: Record<string, string> } | null }): this
   /** Stops one of these, or all. `name` selects one recording or one listener. */
@@ -166,7 +173,7 @@ type Idempotent = { idempotencyKey?: string }
 export class Api {
   constructor(url: string, token?: string, options?: { ca?: string | Uint8Array, timeoutMs?: number })
   /** Starts an outbound call and returns its key. */
-  startCall(to: string | string[], options?: Idempotent & { app?: string, state?: unknown, version?: string, as?: string, from?: string, from_name?: string | null, ring_s?: number, on_lost?: 'hangup' | 'redial', headers?: Headers, media?: 'rtp' | 'srtp' | 'webrtc' }): Promise<string>
+  startCall(to: string | string[], options?: Idempotent & { app?: string, state?: unknown, version?: string, as?: string, from?: string, from_name?: string | null, ring_s?: number, on_lost?: 'hangup' | 'redial', headers?: Headers, media?: 'rtp' | 'srtp' | 'webrtc', detect?: Detect }): Promise<string>
   /** Sends a `signal` event to a call. */
   signal(call: string, body: unknown, options?: Idempotent): Promise<void>
   /** Returns the current state of a call, or null if it does not exist any more. */

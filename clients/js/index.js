@@ -8,7 +8,8 @@ const { work } = require('./worker.js')
 
 const EVENTS = ['incoming', 'ringing', 'answered', 'redialled', 'failed', 'digits', 'played', 'recorded',
   'streamed', 'request', 'done', 'timer', 'signal', 'shared', 'left', 'over',
-  'conference_joined', 'conference_started', 'conference_left', 'conference_ended', 'speech', 'transcribed']
+  'conference_joined', 'conference_started', 'conference_left', 'conference_ended', 'speech', 'transcribed',
+  'detected']
 const QUESTION_MAX = 1 << 17
 const SIGNATURE_AGE_S = 300
 
@@ -25,6 +26,11 @@ class Call {
     return this
   }
 
+  #connect(verb, url, options) {
+    if (url && typeof url === 'object' && !Array.isArray(url)) throw new TypeError(`${verb}: expected URLs or null before the options`)
+    return this.#do({ [verb]: { url: url ?? undefined, ...options } })
+  }
+
   ring() { return this.#do({ ring: {} }) }
   answer() { return this.#do({ answer: {} }) }
   reject(status, options) { return this.#do({ reject: { status, ...options } }) }
@@ -36,10 +42,8 @@ class Call {
   record(name, options) { return this.#do({ record: { name, ...options } }) }
   pauseRecording(name, options) { return this.#do({ pause_recording: { name: name ?? undefined, ...options } }) }
   resumeRecording(name, options) { return this.#do({ resume_recording: { name: name ?? undefined, ...options } }) }
-  stream(url, options) {
-    if (url && typeof url === 'object' && !Array.isArray(url)) throw new TypeError('stream: expected URLs or null before the options')
-    return this.#do({ stream: { url: url ?? undefined, ...options } })
-  }
+  stream(url, options) { return this.#connect('stream', url, options) }
+  conversation(url, options) { return this.#connect('conversation', url, options) }
   conference(name, options) { return this.#do({ conference: { name, ...options } }) }
   stop(what, options) { return this.#do({ stop: { what, ...options } }) }
   request(body, options) { return this.#do({ request: { body, ...options } }) }

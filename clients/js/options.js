@@ -6,7 +6,7 @@ const OPTIONS = {
   ring: 'leg',
   answer: 'leg',
   reject: 'status headers leg',
-  dial: 'to as from from_name ring_s join keep early_media cut_prompt on_lost headers media',
+  dial: 'to as from from_name ring_s join keep early_media cut_prompt on_lost headers media detect',
   collect: 'max end first_s next_s secret speech digits language hints pause_s barge_in leg',
   play: 'voice language leg',
   say: 'voice language leg',
@@ -15,6 +15,8 @@ const OPTIONS = {
   pause_recording: 'name leg',
   resume_recording: 'name leg',
   stream: 'url name listen parameters connect_first leg',
+  conversation: 'url parameters connect_first greeting language tts_language stt_language voice voices hints pause_s '
+    + 'interruptible greeting_interruptible report_while_speaking preemptible digits events leg',
   conference: 'name muted hold coach tone music start_on_entry end_on_exit max record play bot pass_digits leg',
   stop: 'what name leg',
   request: 'method type body headers leg',

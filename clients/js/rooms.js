@@ -31,6 +31,7 @@ const RECORDING_ACTIONS = {
  * @param {Record<string, any>} running @param {Record<string, any>} named
  */
 function isSameBot(running, named) {
+  if ('conversation' in running || 'conversation' in named) return false
   const hasSameParameters = !Object.keys(named.parameters ?? {}).length || isDeepStrictEqual(named.parameters, running.parameters)
   return isDeepStrictEqual([running.url ?? []].flat(), [named.url ?? []].flat()) && hasSameParameters
 }

@@ -1,4 +1,4 @@
-import type { Answer, App, Event, Events, Legs } from './index.js'
+import type { Answer, AnsweredBy, App, Detect, Event, Events, Legs } from './index.js'
 
 type Application<S> = App<S> | ((event: Event<S>) => Answer<S> | Promise<Answer<S>>)
 
@@ -8,7 +8,7 @@ export class FakeCall<S = any> {
   /** Starts an incoming call. The prompts in `missing` cannot be played. Calls with the same object as `shared` share records. */
   static incoming<S>(app: Application<S>, fields?: Partial<Events['incoming']> & { missing?: string[], cut_prompts?: boolean, shared?: object }): Promise<FakeCall<S>>
   /** It is begun from outside, by this body of `POST /v1/calls`. */
-  static ordered<S>(app: Application<S>, order: { to: string | string[], as?: string, from?: string, state?: S }, options?: { missing?: string[], cut_prompts?: boolean, shared?: object }): Promise<FakeCall<S>>
+  static ordered<S>(app: Application<S>, order: { to: string | string[], as?: string, from?: string, detect?: Detect, state?: S }, options?: { missing?: string[], cut_prompts?: boolean, shared?: object }): Promise<FakeCall<S>>
   /** The sounds of each leg. */
   readonly heard: Record<string, string[]>
   readonly dialled: string[]
@@ -20,8 +20,8 @@ export class FakeCall<S = any> {
   readonly events: Event<S>[]
   readonly commands: object[]
   readonly over: boolean
-  /** The arguments of each leg's current `stream` command without a name. */
-  readonly streams: Record<string, { url?: string | string[], listen?: string, parameters?: Record<string, string> }>
+  /** The arguments of each leg's current `stream` command without a name. Those of a `conversation` command have `conversation`. */
+  readonly streams: Record<string, { url?: string | string[], listen?: string, parameters?: Record<string, string>, conversation?: true, greeting?: string }>
   /** The arguments of the named streams of each leg that has any, by name. */
   readonly listeners: Record<string, Record<string, { name: string, url?: string | string[], listen: string, parameters?: Record<string, string> }>>
   /** The call's recordings by name. One is `waiting` for a prompt or an answer. */
@@ -40,6 +40,8 @@ export class FakeCall<S = any> {
   closeStream(leg?: string, options?: { name?: string }): Promise<void>
   /** That stream is given up. */
   failStream(leg?: string, error?: string, options?: { name?: string }): Promise<void>
+  /** The bot of the leg's conversation sends `end` with this `handoffData`. */
+  handOver(data?: string, leg?: string): Promise<void>
   /** The API applies this action to the room. */
   controlRecording(room: string, action: 'start_recording' | 'pause_recording' | 'resume_recording' | 'stop_recording'): Promise<void>
   /** The options of each leg that is in a room. */
@@ -65,6 +67,8 @@ export class FakeCall<S = any> {
   failTranscription(name?: string, error?: string): Promise<void>
   /** The phone that is dialled answers. */
   pickUp(leg?: string): Promise<void>
+  /** The machine detection of a leg that has answered gets this result. */
+  detect(answeredBy: AnsweredBy, leg?: string): Promise<void>
   /** It says no; the next target is dialled. */
   refuse(leg?: string, status?: number): Promise<void>
   hangUp(leg?: string): Promise<void>

@@ -111,6 +111,12 @@ class FakeCall {
   closeStream(leg = 'caller', { name } = {}) { return this.#endStream(leg, name, 'closed') }
   failStream(leg = 'caller', error = 'no bot is reachable', { name } = {}) { return this.#endStream(leg, name, 'failed', error) }
 
+  async handOver(data = '', name = 'caller') {
+    assert(this.streams[name]?.conversation, `${name} has no conversation`)
+    this.#streamed(this.#named(name), 'closed', undefined, data)
+    await this.#run()
+  }
+
   async #endStream(name, listener, why, error) {
     if (listener !== undefined) {
       assert(this.listeners[name]?.[listener], `${name} has no listener '${listener}'`)
@@ -206,12 +212,25 @@ class FakeCall {
     this.#drop(leg, 'ring')
     this.#up(leg)
     this.#tell('answered', leg, { status: 200, to: leg.charge.to })
+    if (leg.detect) this.#after(leg.detect.max_s ?? 30, `detect ${name}`, () => this.#detected(leg, 'unknown'))
     if (partner) {
       this.#join(leg, partner)
       if (!partner.announcing) this.#drop(partner, 'play')
       for (const rival of this.#legs) if (rival.partner === partner && rival !== leg) this.#leave(rival, 'hangup')
     }
     await this.#run()
+  }
+
+  async detect(answeredBy, name = 'callee') {
+    const leg = this.#in('up', name)
+    assert(leg.detect, `${name} has no detection`)
+    this.#detected(leg, answeredBy)
+    await this.#run()
+  }
+
+  #detected(leg, answeredBy) {
+    this.#drop(leg, 'detect')
+    this.#tell('detected', leg, { answered_by: answeredBy, ms: this.#now - leg.charge.answered_ms })
   }
 
   async refuse(name = 'callee', status = 486) {
@@ -359,6 +378,7 @@ class FakeCall {
       this.commands.push(command)
       let [verb, value] = Object.entries(command).find(([word]) => !['leg', 'keep', 'voice', 'language'].includes(word))
       if (verb === 'say' || verb === 'dtmf') [verb, value] = ['play', [value].flat().map(one => `${verb}:${one}`)]
+      if (verb === 'conversation') [verb, value] = ['stream', { ...value, conversation: true }]
       const named = verb === 'timer' ? undefined : value.leg ?? command.leg
       const leg = named ?? usual ? this.#named(named ?? usual) : this.#legs[0]
       if (verb === 'play' && leg) {
@@ -517,10 +537,10 @@ class FakeCall {
     this.#part(leg)
   }
 
-  #streamed(leg, why, error) {
+  #streamed(leg, why, error, handoff) {
     if (!leg.stream) return
     const { began = this.#now } = this.#drop(leg, 'stream')
-    this.#tell('streamed', leg, { ms: this.#now - began, why, error })
+    this.#tell('streamed', leg, { ms: this.#now - began, why, error, handoff })
   }
 
   #played(leg, why) {
@@ -558,11 +578,11 @@ class FakeCall {
     Object.assign(leg.charge, { answered_ms: this.#now, status: 200 })
   }
 
-  #dial({ to, as, from = '', join, keep, early_media: early, ring_s: ring = 60 }) {
+  #dial({ to, as, from = '', join, keep, early_media: early, ring_s: ring = 60, detect }) {
     const free = Array.from({ length: 33 }, (_, at) => `callee${at ? at + 1 : ''}`).find(name => !this.legs[name])
     const partner = join && this.#named(join), targets = [to].flat()
     assert(targets.every(target => target.includes(':')), 'dial: to: expected sip:USER@HOST')
-    const leg = Object.assign(this.#add(as ?? free, 'dialing', from, ''), { partner, targets, early, patience: ring })
+    const leg = Object.assign(this.#add(as ?? free, 'dialing', from, ''), { partner, targets, early, detect, patience: ring })
     assert(join || !keep, 'dial: keep requires join')
     if (join) this.#keep([leg.name, join], keep)
     if (join && !partner) this.#leave(leg, 'hangup')
@@ -603,7 +623,7 @@ class FakeCall {
     this.#endListeners(leg, 'left')
     this.#streamed(leg, 'left')
     this.#rooms.leave(leg.name, 'left')
-    const [collect] = ['collect', 'play', 'ring'].map(kind => this.#drop(leg, kind))
+    const [collect] = ['collect', 'play', 'ring', 'detect'].map(kind => this.#drop(leg, kind))
     this.#legs = this.#legs.filter(one => one !== leg)
     Object.assign(leg.charge, { ended_ms: this.#now, cause, status: leg.charge.status ?? status })
     if (cause === 'failed') this.#tell('failed', leg, { status })

@@ -39,10 +39,13 @@ const PROTOCOL_KEYS: &str = "answer app as body call collect dial do dtmf early_
     silence_s state status stop stream tell timer to transfer type url version what barge_in \
     channels digits error hints language next_offset pause_s prompts scope speech text transcribe \
     voice bot coach conference connect_first cut_prompt end_on_exit if_version music muted \
-    pass_digits pause_recording resume_recording shared start_on_entry tone ttl_s value";
+    pass_digits pause_recording resume_recording shared start_on_entry tone ttl_s value \
+    conversation detect events greeting greeting_interruptible interruptible message_end \
+    preemptible report_while_speaking speech_s stt_language tts_language voices";
 /// Keys whose string values are protocol keywords or come from the configuration.
-const SAFE_STRING_KEYS: &str =
-    "app end if_version language listen media method on_lost scope type what";
+const SAFE_STRING_KEYS: &str = "app end if_version language listen media method on_lost scope \
+    type what events greeting_interruptible interruptible report_while_speaking stt_language \
+    tts_language";
 /// Keys whose numbers are not personal data, in addition to the `_s` durations.
 const SAFE_NUMBER_KEYS: &str = "channels max media_key media_stream n refuse status timer";
 
@@ -84,7 +87,8 @@ fn mask_delivery(mask: &mut Mask, delivery: &mut DeliveryResult) {
 }
 
 /// Masks the result of a command to a media server. Of the report on an audio stream, only the
-/// progress of speech recognition is kept, without the transcript. Undecodable input is dropped.
+/// progress of speech recognition, of a conversation and of machine detection is kept, without any
+/// text. Undecodable input is dropped.
 fn mask_media_result(payload: &mut Text) {
     let masked = MediaResponse::decode(&payload.bytes()).map(|(mut response, report)| {
         mask_media_response(&mut response);
@@ -92,6 +96,15 @@ fn mask_media_result(payload: &mut Text) {
         kept.speech = report.speech;
         if let Some(SpeechStage::Done(transcript)) = &mut kept.speech {
             edit_bytes(&mut transcript.text, blank);
+        }
+        kept.detection = report.detection;
+        kept.conversation = report.conversation;
+        if let Some(handoff) = kept
+            .conversation
+            .as_mut()
+            .and_then(|kept| kept.handoff.as_mut())
+        {
+            edit_bytes(handoff, blank);
         }
         response.encode(kept)
     });
@@ -165,11 +178,11 @@ pub(super) fn mask_value(mask: &mut Mask, key: &str, json: &mut Value) {
     match json {
         Value::Null | Value::Bool(_) => {}
         // Free text keeps only its length and its white space.
-        Value::String(text) if key_is("body error from_name hints say text") => {
+        Value::String(text) if key_is("body error from_name greeting hints say text") => {
             edit_bytes(text, blank);
         }
-        // An audio stream's parameters and URL are replaced entirely.
-        _ if key_is("parameters") => *json = serde_json::json!({}),
+        // An audio stream's parameters, voices and URL are replaced entirely.
+        _ if key_is("parameters voices") => *json = serde_json::json!({}),
         Value::String(text) if key_is("url") => "wss://masked.invalid/".clone_into(text),
         // `w` is a pause between digits.
         Value::String(text) if key_is("dtmf") => *text = text.replace(|key| key != 'w', "0"),

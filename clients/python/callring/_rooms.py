@@ -22,6 +22,9 @@ def is_same_bot(running: dict[str, Any], named: dict[str, Any]) -> bool:
         url = bot.get("url", [])
         return [url] if isinstance(url, str) else list(url)
 
+    if running.get("conversation") or named.get("conversation"):
+        return False
+
     parameters = named.get("parameters")
     has_same_parameters = not parameters or parameters == running.get("parameters")
     return urls(running) == urls(named) and has_same_parameters

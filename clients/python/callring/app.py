@@ -20,7 +20,7 @@ from .filters import check_filter
 Event = Literal["incoming", "ringing", "answered", "failed", "digits", "played", "recorded",
                 "request", "done", "timer", "signal", "redialled", "streamed", "shared", "left", "over",
                 "conference_joined", "conference_started", "conference_left", "conference_ended",
-                "speech", "transcribed"]
+                "speech", "transcribed", "detected"]
 Handler = Callable[[Call], None]
 
 QUESTION_MAX = 1 << 17

@@ -5,6 +5,8 @@ from __future__ import annotations
 from types import MappingProxyType
 from typing import Any, Literal, Mapping, Sequence
 
+Inputs = Literal["none", "dtmf", "speech", "any"]
+
 
 class Call:
     """What a handler gets. Commands are done in order once it has returned, and wait for nothing.
@@ -34,6 +36,8 @@ class Call:
     user: str | None
     headers: dict[str, str]
     status: int | Literal["unknown"]
+    answered_by: str
+    handoff: str | None = None
     digits: str
     digit: str
     text: str
@@ -92,11 +96,15 @@ class Call:
              headers: Mapping[str, str] | None = None,
              media: Literal["rtp", "srtp", "webrtc"] | None = None, from_name: str | None = None,
              keep: str | Sequence[str] | None = None, early_media: bool | None = None,
-             on_lost: Literal["hangup", "redial"] | None = None, cut_prompt: bool | None = None) -> None:
-        """Calls one target after the other. Leads to `answered` or `failed`."""
+             on_lost: Literal["hangup", "redial"] | None = None, cut_prompt: bool | None = None,
+             detect: Mapping[str, Any] | None = None) -> None:
+        """Calls one target after the other. Leads to `answered` or `failed`.
+
+        With `detect`, which may be empty, `detected` then tells a person from a machine.
+        """
         self._do("dial", to=to, as_=as_, join=join, from_=from_, ring_s=ring_s, headers=headers,
                  media=media, from_name=from_name, keep=keep, early_media=early_media, on_lost=on_lost,
-                 cut_prompt=cut_prompt)
+                 cut_prompt=cut_prompt, detect=detect)
 
     def play(self, sounds: str | Sequence[str], *, leg: str | None = None,
              voice: str | None = None, language: str | None = None) -> None:
@@ -150,6 +158,25 @@ class Call:
         """
         self._do("stream", leg, url=url, listen=listen, parameters=parameters,
                  connect_first=connect_first, name=name)
+
+    def conversation(self, url: str | Sequence[str] | None = None, *, greeting: str | None = None,
+                     parameters: Mapping[str, str] | None = None, connect_first: bool | None = None,
+                     language: str | None = None, tts_language: str | None = None,
+                     stt_language: str | None = None, voice: str | None = None,
+                     voices: Mapping[str, str] | None = None, hints: Sequence[str] | None = None,
+                     pause_s: float | None = None, interruptible: Inputs | None = None,
+                     greeting_interruptible: Inputs | None = None,
+                     report_while_speaking: Inputs | None = None, preemptible: bool | None = None,
+                     digits: bool | None = None,
+                     events: Sequence[Literal["speaker-events", "tokens-played"]] | None = None,
+                     leg: str | None = None) -> None:
+        """Connects the leg to a bot that exchanges text. Leads to `streamed`."""
+        self._do("conversation", leg, url=url, greeting=greeting, parameters=parameters,
+                 connect_first=connect_first, language=language, tts_language=tts_language,
+                 stt_language=stt_language, voice=voice, voices=voices, pause_s=pause_s,
+                 hints=[hints] if isinstance(hints, str) else hints, interruptible=interruptible,
+                 greeting_interruptible=greeting_interruptible, preemptible=preemptible,
+                 report_while_speaking=report_while_speaking, digits=digits, events=events)
 
     def conference(self, name: str, *, muted: bool | None = None, hold: bool | None = None,
                    coach: Any = ..., tone: bool | None = None, music: str | None = None,

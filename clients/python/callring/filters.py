@@ -72,6 +72,20 @@ FIELDS: dict[str, dict[str, _Values]] = {
     },
     "ringing": {"leg": _TEXT, "status": _NUMBER},
     "answered": {"leg": _TEXT, "status": _NUMBER, "to": _TEXT},
+    "detected": {
+        "leg": _TEXT,
+        "answered_by": _one_of(
+            "human",
+            "machine_start",
+            "machine_end_beep",
+            "machine_end_silence",
+            "machine_end_other",
+            "fax",
+            "unknown",
+        ),
+        "ms": _NUMBER,
+        "error": _optional(_TEXT),
+    },
     "redialled": {"leg": _TEXT, "number": _NUMBER, "to": _TEXT},
     "failed": {"leg": _TEXT, "status": _NUMBER},
     "digits": {
@@ -92,6 +106,7 @@ FIELDS: dict[str, dict[str, _Values]] = {
         "name": _optional(_TEXT),
         "ms": _NUMBER,
         "why": _one_of("closed", "failed", "stopped", "joined", "left"),
+        "handoff": _optional(_TEXT),
         "error": _optional(_TEXT),
     },
     "recorded": {

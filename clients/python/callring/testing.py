@@ -20,6 +20,7 @@ class _Leg:
     partner: str | None = None
     targets: list[str] = field(default_factory=list)
     ring_s: float = 60
+    detect: dict[str, Any] | None = None
     collect: dict[str, Any] | None = None
     digits: str = ""
     blank_utterances: int = 0
@@ -122,7 +123,10 @@ class FakeCall:
 
     @property
     def streams(self) -> dict[str, dict[str, Any]]:
-        """The arguments of each leg's current `stream` command without a name."""
+        """The arguments of each leg's current `stream` command without a name.
+
+        Those of a `conversation` command also have `"conversation": True`.
+        """
         return {name: leg.stream for name, leg in self._legs.items() if leg.stream is not None}
 
     @property
@@ -177,6 +181,11 @@ class FakeCall:
                     name: str | None = None) -> None:
         """That stream is given up."""
         self._end_stream(leg, name, "failed", error=error)
+
+    def hand_over(self, data: str = "", leg: str = "caller") -> None:
+        """The bot of the leg's conversation sends `end` with this `handoffData`."""
+        assert self.streams.get(leg, {}).get("conversation"), f"{leg} has no conversation"
+        self._end_stream(leg, None, "closed", handoff=data)
 
     def _end_stream(self, leg: str, name: str | None, why: str, **more: str) -> None:
         if name is not None:
@@ -291,6 +300,8 @@ class FakeCall:
         self._stop_clocks(leg, "ring")
         self._up(leg)
         self._tell("answered", leg, status=200, to=own.charge["to"])
+        if own.detect is not None:
+            self._after(own.detect.get("max_s", 30), "detect", leg, self._detected, "unknown")
         if partner := own.partner:
             self._join(leg, partner)
             if not self._legs[partner].announcing:
@@ -299,6 +310,18 @@ class FakeCall:
             for rival in set(self._bound_to(partner)) - {leg}:
                 self._leave(rival, "hangup")
         self._run()
+
+    def detect(self, answered_by: str, leg: str = "callee") -> None:
+        """The machine detection of a leg that has answered gets this result."""
+        assert self._in("up", leg).detect is not None, f"{leg} has no detection"
+        self._detected(leg, answered_by)
+        self._run()
+
+    def _detected(self, name: str, answered_by: str) -> None:
+        leg = self._legs[name]
+        leg.detect = None
+        self._stop_clocks(name, "detect")
+        self._tell("detected", name, answered_by=answered_by, ms=self._now - leg.charge["answered_ms"])
 
     def refuse(self, leg: str = "callee", status: int = 486) -> None:
         """The phone that is dialled says no; the next target is dialled."""
@@ -448,6 +471,8 @@ class FakeCall:
             (verb, value), = (item for item in command.items() if item[0] not in ("leg", "keep", "voice", "language"))
             if verb in ("say", "dtmf"):
                 verb, value = "play", [f"{verb}:{one}" for one in _listed(value)]
+            if verb == "conversation":
+                verb, value = "stream", {**value, "conversation": True}
             inner = value if isinstance(value, dict) and verb != "timer" else {}
             named = inner.get("leg") or command.get("leg")
             for one in value if verb == "join" else filter(None, [named, inner.get("join")]):
@@ -686,7 +711,7 @@ class FakeCall:
         name = dial.get("as") or next(one for one in names if one not in self._legs)
         leg = self._add(name, "dialing", dial.get("from", ""), "")
         leg.targets, leg.partner = _listed(dial["to"]), dial.get("join")
-        leg.ring_s = dial.get("ring_s", 60)
+        leg.ring_s, leg.detect = dial.get("ring_s", 60), dial.get("detect")
         assert all(":" in to for to in leg.targets), "dial: to: expected sip:USER@HOST"
         if leg.partner and leg.partner not in self._legs:
             return self._leave(name, "hangup")
@@ -736,7 +761,7 @@ class FakeCall:
         self._end_listeners(name, "left")
         self._streamed(name, "left")
         self._rooms.leave(name, "left", self._now)
-        self._stop_clocks(name, "play", "collect", "ring")
+        self._stop_clocks(name, "play", "collect", "ring", "detect")
         leg = self._legs.pop(name)
         if name == "caller" and self._was_ringing:
             leg.stage, leg.charge["answered_ms"] = "ringing", None

@@ -30,6 +30,7 @@ import captures
 import conferences
 import consultation
 import containers
+import conversations
 import corners
 import crowds
 import dark
@@ -102,7 +103,7 @@ SCENES.update(twiml_limits.SCENES)
 SCENES.update(dependencies.SCENES)
 SCENES.update({**addresses.SCENES, **lists.SCENES, **readiness.SCENES})
 SCENES.update(planned_stops.SCENES)
-SCENES.update(speech.SCENES)
+SCENES.update({**speech.SCENES, **conversations.SCENES})
 SCENES.update({**diagnoses.SCENES, **shell_calls.SCENES})
 SCENES.update(history.SCENES)
 SCENES.update(monitoring.SCENES)

@@ -29,7 +29,7 @@ async def serve(socket):
     with contextlib.suppress(websockets.ConnectionClosed):
         async for text in socket:
             report(message := json.loads(text))
-            if message["event"] == "media" and path == "/echo":
+            if message.get("event") == "media" and path == "/echo":
                 with contextlib.suppress(websockets.ConnectionClosed):
                     await socket.send(text)
     report({"event": "closed", "code": socket.close_code})

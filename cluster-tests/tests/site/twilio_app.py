@@ -61,6 +61,8 @@ class Application:
     """`pages` has the verbs of each path, or a function of the form. That may also return a status,
     header fields and a body. The speech of "800 2" is 800 Hz for two seconds."""
 
+    synthesiser = f"{BASE}/speech"
+
     def __init__(self, site, token=PASSWORD):
         self.site, self.pages, self.requests = site, {}, []
         self.validator = token and sdk(site, "request_validator").RequestValidator(token)
@@ -88,7 +90,7 @@ class Application:
         table = (
             f'twiml_url = "{BASE}/voice", status_callback = "{BASE}/status", allow_plain = true, '
             f'account_sid = "{ACCOUNT}", public_url = "{API}", storage = "{storage}", '
-            f'tts_url = "{BASE}/speech", hold = "hold.wav", '
+            f'tts_url = "{self.synthesiser}", hold = "hold.wav", '
             f"dial_to = {json.dumps(dial_to)}{settings}"
         )
         self.studio = await Studio(site).open(table, {"hold": (300, 5)})

@@ -54,6 +54,18 @@ async def messages(app):
     assert [(one.form, one.fields["authorization"]) for one in passed] == [expected] * 2
 
 
+async def earlier_recordings(app):
+    """A recording that Twilio has made is fetched from there, and curl's filters need no escapes."""
+    path = f"{ROOT}/Recordings/RE{'0' * 32}"
+    app.pages[path] = 200, {"Content-Type": "audio/x-wav"}, b"RIFF"
+    assert (await request("GET", path)).body == b"RIFF"
+    assert app.sent(path)[0].fields["authorization"] == basic()["Authorization"]
+
+    for query in "DateCreated<=2020-01-01", "DateCreated>=2020-01-01&DateCreated<2099-01-01":
+        response = await request("GET", f"{ROOT}/Recordings.json?{query}", basic())
+        assert json.loads(response.body)["recordings"] == [], response.body
+
+
 async def earlier_clients(app):
     """A page of another origin, and an SDK that has only TLS 1.2 and multipart forms."""
     path = f"{ROOT}/Calls.json"
@@ -134,6 +146,7 @@ async def account(site):
     app = await Application(site, PASSWORD).open(settings)
     await numbers(app)
     await messages(app)
+    await earlier_recordings(app)
     await earlier_clients(app)
     await guarded_prompts(site, app)
     await updates(app)

@@ -19,6 +19,4 @@ pub use answer::{Answer, AnswerOptions};
 pub use b2bua::B2bua;
 pub use media::commands as media_commands;
 #[doc(hidden)]
-pub use media::conference;
-#[doc(hidden)]
-pub use media::speech;
+pub use media::{clauses, conference, conversation, detection, speech};

@@ -6,9 +6,12 @@
 //! own line.
 
 mod bundle;
+pub mod clauses;
 pub(crate) mod codecs;
 pub mod commands;
 pub mod conference;
+pub mod conversation;
+pub mod detection;
 pub(crate) mod dtmf;
 pub(crate) mod interworking;
 pub(crate) mod ivr;

@@ -13,11 +13,8 @@ use crate::digit_queue::DigitQueue;
 use crate::g711::{PCMA, PCMU, from_alaw, from_ulaw, to_alaw, to_ulaw};
 use crate::jitter_buffer::JitterBuffer;
 use crate::ringback::Ringback;
-use crate::rtp::{Packet, Sender};
+use crate::rtp::{END_PACKETS, Packet, Sender};
 use crate::{Audience, INBOUND, OUTBOUND, Route, Samples};
-
-/// How often the last packet of a digit is sent (RFC 4733 2.5.1.4).
-const END_PACKETS: usize = 3;
 
 pub(crate) struct Channel {
     route: Route,

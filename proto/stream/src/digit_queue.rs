@@ -40,6 +40,10 @@ impl DigitQueue {
         true
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.codes.is_empty()
+    }
+
     pub(crate) fn clear(&mut self) {
         self.codes.clear();
         self.elapsed_slots = 0;

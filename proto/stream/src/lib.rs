@@ -1,7 +1,7 @@
 //! Converts between a call's RTP and the messages of Twilio's Media Streams protocol, which a bot
 //! sends and receives over a WebSocket. It does no IO and has no clock: see [`Session`].
 //! [`Mixer`] mixes the RTP of a conference room in the same way, [`RecordingBuffer`] that of a
-//! recording, and [`Endpointer`] finds the utterances of a caller.
+//! recording. [`Endpointer`] finds the utterances of a caller, and [`MachineDetector`] a mailbox.
 //!
 //! The crate uses these terms:
 //! - A *frame* is 20 ms of audio at 8 kHz.
@@ -11,18 +11,23 @@
 //! - A *track* is one direction of an endpoint's audio.
 
 mod audience;
+mod block_reader;
 mod catch_up;
 mod channel;
 mod concealer;
 mod digit_queue;
+mod echo_filter;
 mod encoder;
 mod endpointer;
 pub mod g711;
 mod jitter_buffer;
 mod limiter;
+mod machine_detector;
 mod mixer;
 mod noise_gate;
+mod output;
 mod parser;
+mod pause_meter;
 mod playout;
 mod prompts;
 mod receiver;
@@ -30,17 +35,22 @@ mod recording;
 mod ringback;
 mod rtp;
 mod session;
+mod speech_filter;
 mod timeline;
+mod tone_tracker;
 mod upsampler;
 mod voice_detector;
 
 pub use audience::Audience;
 pub use encoder::Start;
-pub use endpointer::{Endpointer, Turn};
+pub use endpointer::{Endpointer, PacketOutcome, Turn};
+pub use machine_detector::{Finding, MachineDetector, Thresholds};
 pub use mixer::Mixer;
+pub use output::Output;
 pub use recording::{Anchor, RecordingBuffer, SourceKind, StoredFrame};
 pub use rtp::{Datagram, Packet as RtpPacket};
 pub use session::{Route, Session};
+pub use speech_filter::speech_only;
 pub use upsampler::Upsampler;
 
 /// The duration of one frame of audio, in ms.

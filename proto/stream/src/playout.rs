@@ -93,8 +93,12 @@ impl Playout {
     }
 
     /// Returns the positions of the queued audio.
-    fn queue(&self) -> Range<u64> {
+    pub(crate) fn queue(&self) -> Range<u64> {
         self.position..self.position + self.audio.len() as u64
+    }
+
+    pub(crate) const fn played(&self) -> u64 {
+        self.played
     }
 
     /// Returns the position before which no audio is sent again.
@@ -106,6 +110,11 @@ impl Playout {
         self.audio.extend(audio);
         let dropped = self.catch_up.on_audio(audio, self.queue());
         self.audio.truncate(self.audio.len() - dropped);
+    }
+
+    /// Like [`Self::push_audio`], but drops nothing to catch up.
+    pub(crate) fn push_whole(&mut self, audio: &[u8]) {
+        self.audio.extend(audio);
     }
 
     /// Notes that the bot gets the caller's audio again after a gap of this many samples.

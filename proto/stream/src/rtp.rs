@@ -18,6 +18,8 @@ const CSRC_COUNT: u8 = 0x0f;
 const PAYLOAD_TYPE: u8 = 0x7f;
 /// The digits in the order of their event codes (RFC 4733 3.2).
 pub(crate) const DIGITS: &[u8] = b"0123456789*#ABCD";
+/// How often the last packet of a digit is sent (RFC 4733 2.5.1.4).
+pub(crate) const END_PACKETS: usize = 3;
 /// The power of a digit, in -dBm0.
 const EVENT_VOLUME: u8 = 10;
 

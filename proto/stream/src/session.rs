@@ -5,8 +5,7 @@
 //!
 //! Towards the bot, the RTP of each track (direction of the endpoint's audio) is put in order, cut
 //! into frames and encoded as messages. What the endpoint sends before the first bot connects is
-//! kept in a backlog. Towards the endpoint, the bot's audio is queued in a [`Playout`] and sent as
-//! RTP.
+//! kept in a backlog. Towards the endpoint, the bot's audio is queued in an [`Output`].
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -15,13 +14,13 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use crate::encoder::{Encoder, Start};
-use crate::g711::{from_ulaw, to_alaw};
+use crate::output::Output;
 use crate::parser::{BotMessage, parse};
-use crate::playout::{MarkCondition, Playout};
+use crate::playout::MarkCondition;
 use crate::receiver::Receiver;
-use crate::rtp::{Datagram, Packet, Sender};
+use crate::rtp::Packet;
 use crate::timeline::is_quiet;
-use crate::{FRAME_MS, Frame, INBOUND, OUTBOUND, SAMPLES_PER_MS, SILENCE};
+use crate::{FRAME_MS, Frame, INBOUND, SAMPLES_PER_MS, SILENCE};
 
 /// The maximum number of marks returned per tick, which limits the output after a `clear`.
 const MARKS_PER_TICK: usize = 64;
@@ -64,35 +63,33 @@ pub struct Route {
 /// The state of one stream.
 ///
 /// Call [`on_tick`](Self::on_tick) at each multiple of [`FRAME_MS`], and pass in the packets and
-/// messages that arrive. After each input, drain [`poll_packet`](Self::poll_packet) and
+/// messages that arrive. After each input, drain [`output`](Self::output) and
 /// [`poll_message`](Self::poll_message). Times are in ms since the session was created.
 #[derive(Default)]
 pub struct Session {
     /// For a listen-only stream, whether it has the inbound and the outbound track.
     listens_to: Option<[bool; 2]>,
-    route: Route,
     /// The receivers of the inbound and the outbound track.
     receivers: [Receiver; 2],
     /// When the latest inbound frame was complete.
     last_frame_at: u64,
     /// The bot's audio and marks that are queued for the endpoint.
-    playout: Playout,
+    pub output: Output,
     /// The current connection to a bot.
     encoder: Option<Encoder>,
     /// The input since the first sound. It becomes `None` once the first bot has received it.
     backlog: Option<VecDeque<Input>>,
-    sender: Sender,
-    /// See [`Self::set_suspended`].
-    is_suspended: bool,
 }
 
 impl Session {
     /// Creates a two-way stream, or one that only `listens_to` the inbound or outbound track.
     #[must_use]
     pub fn new(listens_to: Option<[bool; 2]>, ssrc: u32) -> Self {
+        let mut output = Output::new(ssrc);
+        output.is_disabled = listens_to.is_some();
         Self {
             listens_to,
-            sender: Sender::new(ssrc),
+            output,
             backlog: Some(VecDeque::new()),
             ..Self::default()
         }
@@ -105,28 +102,13 @@ impl Session {
 
     /// Replaces the route.
     pub fn set_route(&mut self, route: Route) {
-        self.sender.set_destination(route.sources[INBOUND]);
-        self.route = route;
+        self.output.set_route(route);
         self.flush_backlog();
-    }
-
-    /// Queues again the audio that was sent since the engine's last packet. Call it when the engine
-    /// is found dead, before a packet from its successor. It repeats at most 3 s, and nothing from
-    /// before a returned mark or a `clear`. A second call changes nothing.
-    pub fn rewind(&mut self) {
-        self.playout.rewind();
-    }
-
-    /// Suspends or resumes playback, as while the call has no engine. During a suspension, the
-    /// bot's audio stays queued, and so do the marks behind unconfirmed audio. An inbound packet
-    /// from the engine also ends the suspension.
-    pub fn set_suspended(&mut self, is_suspended: bool) {
-        self.is_suspended = is_suspended;
     }
 
     /// Sends the backlog to the bot, once one can receive it.
     fn flush_backlog(&mut self) {
-        if self.encoder.is_none() || self.route.is_paused {
+        if self.encoder.is_none() || self.output.route().is_paused {
             return;
         }
 
@@ -154,7 +136,7 @@ impl Session {
         };
         match input {
             Input::Digit(digit) => encoder.dtmf(digit),
-            Input::Audio { .. } if self.route.is_paused => {}
+            Input::Audio { .. } if self.output.route().is_paused => {}
             Input::Audio { track, time, frame } => encoder.media(track, &frame, time),
         }
     }
@@ -175,8 +157,13 @@ impl Session {
     pub fn on_disconnected(&mut self, is_normal: bool) {
         self.encoder = None;
         if !is_normal {
-            self.playout.clear();
-            while self.playout.pop_mark(MarkCondition::Played).is_some() {}
+            self.output.playout.clear();
+            while self
+                .output
+                .playout
+                .pop_mark(MarkCondition::Played)
+                .is_some()
+            {}
         }
     }
 
@@ -190,7 +177,8 @@ impl Session {
     /// Handles a datagram. Returns false, and ignores it, if its source is not in the route.
     pub fn on_packet(&mut self, source: SocketAddr, bytes: &[u8], now: u64) -> bool {
         let Some(track) = self
-            .route
+            .output
+            .route()
             .sources
             .iter()
             .position(|address| *address == Some(source))
@@ -198,15 +186,14 @@ impl Session {
             return false;
         };
 
-        // Inbound RTP shows that the engine is alive, and has received the audio so far.
         if track == INBOUND && Packet::parse(bytes).is_some() {
-            self.is_suspended = false;
-            self.playout.confirm();
+            self.output.on_engine_packet();
         }
 
-        let digit = self.receivers[track].on_packet(bytes, self.route.event_payload_type, now);
+        let digit =
+            self.receivers[track].on_packet(bytes, self.output.route().event_payload_type, now);
         if let Some(digit) = digit
-            && !self.route.muted[track]
+            && !self.output.route().muted[track]
         {
             self.on_digit(digit);
         }
@@ -232,7 +219,7 @@ impl Session {
                 self.note_gap(now);
             }
 
-            if self.route.muted[track] {
+            if self.output.route().muted[track] {
                 frame.fill(SILENCE);
             }
             if self.tracks()[track] {
@@ -249,9 +236,11 @@ impl Session {
 
         let last_packet_at = self.receivers[INBOUND].arrived_at.unwrap_or(0);
         if waited >= GAP_MIN_MS {
-            self.playout.on_gap((waited - FRAME_MS) * SAMPLES_PER_MS);
+            self.output
+                .playout
+                .on_gap((waited - FRAME_MS) * SAMPLES_PER_MS);
         } else if now >= last_packet_at + GAP_MIN_MS {
-            self.playout.on_gap(0);
+            self.output.playout.on_gap(0);
         }
     }
 
@@ -264,7 +253,7 @@ impl Session {
             return Ok(());
         };
 
-        let free = queue_max.saturating_sub(self.playout.bytes());
+        let free = queue_max.saturating_sub(self.output.playout.bytes());
         let full = |field| {
             let seconds = queue_max / 8_000;
             Err(format!(
@@ -278,9 +267,9 @@ impl Session {
             }
             BotMessage::Media(audio) if audio.len() > free => return full("media.payload"),
             BotMessage::Mark(name) if name.len() >= free => return full("mark"),
-            BotMessage::Media(audio) => self.playout.push_audio(&audio),
-            BotMessage::Mark(name) => self.playout.push_mark(name),
-            BotMessage::Clear => self.playout.clear(),
+            BotMessage::Media(audio) => self.output.playout.push_audio(&audio),
+            BotMessage::Mark(name) => self.output.playout.push_mark(name),
+            BotMessage::Clear => self.output.playout.clear(),
         }
 
         Ok(())
@@ -294,7 +283,7 @@ impl Session {
             self.deliver_frames(track, now);
         }
 
-        self.playout.on_slot(now / FRAME_MS);
+        self.output.on_tick(now);
         // A bot places marks in its audio, and gets each back when the audio before it has been
         // played. If the engine has failed, the audio that was sent to it is lost. So while it is
         // unclear whether the engine is alive, a mark is returned only if a packet from the engine
@@ -302,8 +291,8 @@ impl Session {
         let silent_for = self.receivers[INBOUND]
             .arrived_at
             .map(|arrived_at| now.saturating_sub(arrived_at));
-        let may_engine_have_failed =
-            self.is_suspended || silent_for.is_some_and(|ms| ENGINE_IN_DOUBT_MS.contains(&ms));
+        let may_engine_have_failed = self.output.is_suspended
+            || silent_for.is_some_and(|ms| ENGINE_IN_DOUBT_MS.contains(&ms));
 
         let condition = if may_engine_have_failed {
             MarkCondition::Confirmed
@@ -312,46 +301,18 @@ impl Session {
         };
 
         if let Some(encoder) = &mut self.encoder {
-            let due = std::iter::from_fn(|| self.playout.pop_mark(condition));
+            let due = std::iter::from_fn(|| self.output.playout.pop_mark(condition));
             for name in due.take(MARKS_PER_TICK) {
                 encoder.mark(&name);
             }
         }
     }
 
-    const fn is_sending(&self) -> bool {
-        self.listens_to.is_none()
-            && !self.route.is_paused
-            && !self.route.muted[OUTBOUND]
-            && !self.is_suspended
-    }
-
     /// Returns when the endpoint's latest packet arrived, if the stream gets its packets.
     #[must_use]
     pub fn last_packet_at(&self) -> Option<u64> {
-        let is_receiving = self.route.sources[INBOUND].is_some() && self.tracks()[INBOUND];
+        let is_receiving = self.output.route().sources[INBOUND].is_some() && self.tracks()[INBOUND];
         is_receiving.then(|| self.receivers[INBOUND].arrived_at.unwrap_or(0))
-    }
-
-    /// Returns the next RTP packet that is due, and its destination.
-    pub fn poll_packet(&mut self, now: u64) -> Option<(SocketAddr, Datagram)> {
-        let destination = match self.route.sources[INBOUND] {
-            Some(destination) if self.is_sending() => destination,
-            _ => {
-                self.playout.skip(now / FRAME_MS);
-                return None;
-            }
-        };
-
-        let (slot, frame) = self.playout.pop_frame(now / FRAME_MS)?;
-        let frame = if self.route.is_alaw {
-            frame.map(|sample| to_alaw(from_ulaw(sample)))
-        } else {
-            frame
-        };
-
-        let packet = self.sender.build(slot, &frame, self.route.is_alaw);
-        Some((destination, packet))
     }
 
     /// Returns the next message for the bot.
@@ -362,12 +323,6 @@ impl Session {
     /// Returns the size of the queued audio and marks.
     #[must_use]
     pub fn queued_bytes(&self) -> usize {
-        self.playout.bytes()
-    }
-
-    /// Returns whether the bot's audio is being sent, or the endpoint may still be playing it.
-    #[must_use]
-    pub fn is_playing(&self) -> bool {
-        self.playout.has_audio() && self.is_sending()
+        self.output.playout.bytes()
     }
 }

@@ -2,9 +2,11 @@
 //!
 //! The neural detector alone takes loud noise, DTMF and ringback for voice. A block must therefore
 //! also exceed the line's noise floor, and a voiced one must have more harmonics than a dual tone.
+//! A cough passes those tests too, so speech begins only with blocks that also have a pitch.
 
 use std::collections::VecDeque;
 use std::f32::consts::TAU;
+use std::ops::RangeInclusive;
 use std::sync::LazyLock;
 
 use earshot::Detector;
@@ -40,8 +42,25 @@ const NOISE_BLOCKS: u32 = 32;
 /// After the first [`NOISE_BLOCKS`] quiet blocks, only one in this many updates the noise's
 /// spectrum.
 const NOISE_STRIDE: u32 = 3;
+/// Speech starts with this many voiced blocks in a row. The edges of tones make shorter runs.
+const ONSET_BLOCKS: usize = 5;
+/// This many of them have a pitch.
+const ONSET_PITCHED_BLOCKS: usize = 3;
+/// The periods of a voice in samples, from 400 Hz down to 62.5 Hz.
+const PERIODS: RangeInclusive<usize> = 20..=BLOCK;
+/// A block has a pitch if its correlation with the audio one period earlier exceeds this.
+const CORRELATION_MIN: f32 = 0.7;
+/// A pure tone has this share of the spectrum's power within [`TONE_BINS`] of its peak.
+const TONE_SHARE_MIN: f32 = 0.85;
+const TONE_BINS: usize = 2;
 
+pub(crate) type Block = [i16; BLOCK];
 type Spectrum = [f32; BINS];
+
+/// Returns the number of blocks that last this long.
+pub(crate) const fn blocks(ms: u64) -> usize {
+    ms.div_ceil(BLOCK_MS) as usize
+}
 
 /// The Hann window, and the coefficient of each bin for Goertzel's algorithm.
 static TABLES: LazyLock<([f32; WINDOW], [f32; BINS])> = LazyLock::new(|| {
@@ -69,6 +88,7 @@ pub(crate) enum Sound {
 struct Analysis {
     power: f32,
     sound: Sound,
+    has_pitch: bool,
 }
 
 pub(crate) struct VoiceDetector {
@@ -132,6 +152,29 @@ fn power(samples: &[i16]) -> f32 {
     values().map(|value| (value - mean).powi(2)).sum::<f32>() / count
 }
 
+/// Keeps eight partial sums, because the compiler may not reorder one sum to vectorise it.
+fn dot_product(left: &[f32], right: &[f32]) -> f32 {
+    let mut sums = [0.0; 8];
+    for (left, right) in left.as_chunks::<8>().0.iter().zip(right.as_chunks::<8>().0) {
+        sums = std::array::from_fn(|index| sums[index] + left[index] * right[index]);
+    }
+    sums.iter().sum()
+}
+
+/// Returns whether the window's second block repeats the audio of one pitch period earlier.
+fn has_pitch(window: &[i16; WINDOW]) -> bool {
+    let mean = window.iter().copied().map(f32::from).sum::<f32>() / WINDOW as f32;
+    let samples = window.map(|sample| f32::from(sample) - mean);
+    let latest = &samples[BLOCK..];
+    let energy = dot_product(latest, latest);
+
+    PERIODS.into_iter().any(|period| {
+        let earlier = &samples[BLOCK - period..][..BLOCK];
+        let product = dot_product(latest, earlier);
+        product > 0.0 && product > CORRELATION_MIN * (energy * dot_product(earlier, earlier)).sqrt()
+    })
+}
+
 impl VoiceDetector {
     pub(crate) fn new() -> Self {
         Self {
@@ -146,7 +189,7 @@ impl VoiceDetector {
     }
 
     /// Classifies the next block, and updates the noise floor.
-    pub(crate) fn push(&mut self, block: &[i16; BLOCK]) {
+    pub(crate) fn push(&mut self, block: &Block) {
         self.window.copy_within(BLOCK.., 0);
         self.window[BLOCK..].copy_from_slice(block);
         let power = power(&self.window);
@@ -175,7 +218,11 @@ impl VoiceDetector {
         if self.recent.len() == FLOOR_BLOCKS {
             self.recent.pop_front();
         }
-        self.recent.push_back(Analysis { power, sound });
+        self.recent.push_back(Analysis {
+            power,
+            sound,
+            has_pitch: sound >= Sound::Voiced && has_pitch(&self.window),
+        });
         self.update_threshold();
     }
 
@@ -215,5 +262,51 @@ impl VoiceDetector {
             }
         };
         self.recent.iter().rev().map(sound)
+    }
+
+    /// Returns how many blocks ago speech has last been found to start or continue, if that is
+    /// within the latest `count`. `weakest` gives the sound that counts as speech at each age.
+    ///
+    /// Earlier blocks are examined again, because they are judged by the current noise floor. If
+    /// the audio begins with a word, that floor is measured only after the word.
+    pub(crate) fn onset_age(
+        &self,
+        count: usize,
+        weakest: impl Fn(usize) -> Sound,
+    ) -> Option<usize> {
+        let mut run = 0;
+        let mut pitched = 0;
+        let latest = self.sounds().zip(self.recent.iter().rev()).take(count);
+        for (age, (sound, block)) in latest.enumerate() {
+            if sound < weakest(age) {
+                (run, pitched) = (0, 0);
+                continue;
+            }
+
+            run += 1;
+            pitched += usize::from(block.has_pitch);
+            if run >= ONSET_BLOCKS && pitched >= ONSET_PITCHED_BLOCKS {
+                return Some(age);
+            }
+        }
+        None
+    }
+
+    /// Returns the frequency of the latest block, if that is a pure tone.
+    pub(crate) fn tone_hz(&self) -> Option<f32> {
+        if self.latest_power() < VOICED_POWER_MIN {
+            return None;
+        }
+
+        let spectrum = spectrum(&self.window);
+        let peak = (0..BINS).max_by(|one, other| spectrum[*one].total_cmp(&spectrum[*other]))?;
+        let near = peak.saturating_sub(TONE_BINS)..BINS.min(peak + TONE_BINS + 1);
+        let power: f32 = spectrum[near.clone()].iter().sum();
+        let moment: f32 = near
+            .map(|bin| (FIRST_BIN + bin) as f32 * spectrum[bin])
+            .sum();
+
+        let is_pure = power >= TONE_SHARE_MIN * spectrum.iter().sum::<f32>();
+        is_pure.then(|| moment / power * 8_000.0 / WINDOW as f32)
     }
 }

@@ -196,6 +196,8 @@ impl Interpreter<'_> {
             .collect();
         let callback = self.callback(leg_name, noun, "statusCallback", "completed");
 
+        let (detection, detect) = self.detection_of_noun(leg_name, noun).unzip();
+
         let created_at = self.now;
         let caller_id =
             caller_id.map(|id| self.settings.number(id).unwrap_or_else(|| id.to_owned()));
@@ -214,12 +216,16 @@ impl Interpreter<'_> {
                 verbs,
             },
             callback,
+            detection,
             ..Leg::default()
         };
 
         let ring_s = verb.number("timeout").unwrap_or(30);
-        let arguments =
+        let mut arguments =
             json!({"to": destination.target, "headers": destination.headers, "ring_s": ring_s});
+        if let Some(detect) = detect {
+            arguments["detect"] = detect;
+        }
         Ok(Callee { leg, arguments })
     }
 
@@ -384,7 +390,7 @@ impl Interpreter<'_> {
             // A callee without verbs counts as bridged, even if it has hung up since.
             self.bridge(leg_name);
         } else {
-            self.run_next_verb(leg_name);
+            self.start_after_detection(leg_name);
         }
     }
 

@@ -44,7 +44,7 @@ fn phrases(verb: &Element) -> impl Iterator<Item = &str> {
 }
 
 /// Returns as many of the first phrases as fit into the `hints` of a `collect` command.
-fn hints(verb: &Element) -> Vec<&str> {
+pub(crate) fn hints(verb: &Element) -> Vec<&str> {
     let mut bytes = 0;
     let fits = |phrase: &&str| {
         bytes += phrase.len() + ", ".len();

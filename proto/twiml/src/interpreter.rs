@@ -13,12 +13,15 @@
 //! If a call cannot continue, the interpreter returns an error, and the application's `fallback`
 //! commands run. They are a setting, and are unrelated to TwiML's fallback URL.
 
+use std::collections::BTreeMap;
+
 use callring_apps::remote::check_commands;
 use serde::{Deserialize as _, Serialize};
 use serde_json::{Value, json};
 
 use crate::conference_callbacks::SEQUENCE;
 use crate::conference_end::ENDING;
+use crate::conversation::{self, CONVERSATION_RELAY};
 use crate::destination::Destination;
 use crate::document::Element;
 use crate::numbers::{NumberingPlan, PhoneNumber};
@@ -147,6 +150,9 @@ pub(crate) struct Output {
     /// The SID of the stream that the response starts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) stream_sid: Option<String>,
+    /// The fields of the `setup` message of the conversation that the response starts.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) conversation_setup: BTreeMap<String, String>,
     /// The leg that is still ringing, and whose early media its conference receives.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) early_media: Option<String>,
@@ -533,6 +539,7 @@ impl<'a> Interpreter<'a> {
             ("answered", Activity::Ending) => self.hang_up(leg_name),
             ("answered", _) => self.on_answered(leg_name),
             ("ringing", _) => self.update_status(leg_name, "ringing", "ringing", Vec::new()),
+            ("detected", _) => self.on_detected(leg_name),
             ("streamed", _) => self.on_streamed(leg_name),
             ("conference_joined" | "conference_started" | "conference_left", _) => {
                 self.on_room_event(leg_name, kind);
@@ -681,6 +688,8 @@ impl<'a> Interpreter<'a> {
             "Stream" => {
                 json!({"stream": {"url": noun.get("url"), "parameters": noun.parameters()}})
             }
+            CONVERSATION_RELAY => json!({"conversation": conversation::command_arguments(noun)}),
+            "Recording" => return Ok(()),
             _ => {
                 self.target(leg_name, noun, "url", "method")?;
                 let to = Destination::of(self.settings, noun)?;
@@ -717,8 +726,7 @@ impl<'a> Interpreter<'a> {
             "Dial" => self.start_dial(leg_name, verb)?,
             "Refer" => self.start_refer(leg_name, verb)?,
             "Connect" => self.connect_stream(leg_name, verb)?,
-            "Start" => self.start_listener(leg_name, &verb),
-            "Stop" => self.run_stop_verb(leg_name, &verb),
+            "Start" | "Stop" => self.run_background_verb(leg_name, verb),
             // This is `Hangup`, or `Reject` after the answer.
             _ => self.hang_up(leg_name),
         }
@@ -799,6 +807,9 @@ impl<'a> Interpreter<'a> {
         leg.activity = Activity::Ending;
         leg.program = Program::default();
 
+        if let Some(answered_at) = leg.answered_at {
+            self.report_detection(leg_name, "unknown", ended_at.saturating_sub(answered_at));
+        }
         self.report_leg_end(leg_name, status, code);
         self.on_callee_ended(leg_name);
 
@@ -808,6 +819,7 @@ impl<'a> Interpreter<'a> {
         leg.callback = None;
         leg.fallback = None;
         leg.options_at_answer = None;
+        leg.detection = None;
         self.forget_oldest_ended_leg();
     }
 

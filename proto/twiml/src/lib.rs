@@ -13,12 +13,15 @@
 //! *shared record* is a named value that all calls of the application can read and write.
 
 mod announcement;
+mod background;
 mod coaching;
 mod conference;
 mod conference_callbacks;
 mod conference_end;
+mod conversation;
 mod cookies;
 mod destination;
+mod detection;
 mod dial;
 mod document;
 mod form;

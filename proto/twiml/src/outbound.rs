@@ -7,6 +7,7 @@ use quick_xml::escape::escape;
 use serde_json::{Value, json};
 
 use crate::destination::{Destination, caller_uri};
+use crate::detection::{DETECTION_PARAMS, Detection};
 use crate::dial::{play_digits, redirect_to};
 use crate::form::{Form, INVALID_PARAMETER, INVALID_URL, Invalid};
 use crate::interpreter::{Interpreter, Settings};
@@ -72,7 +73,7 @@ pub fn new_call(settings: &Settings, form: &Form, now: u64) -> Result<Value, Inv
     let caller_id = caller_uri(settings, form.get("CallerId").unwrap_or(from))
         .map_err(|reason| (INVALID_FROM, format!("From: {reason}")))?;
 
-    let mut warnings = form.unsupported_warnings(CALL_PARAMS);
+    let mut warnings = form.unsupported_warnings(&format!("{CALL_PARAMS} {DETECTION_PARAMS}"));
     let application_verbs = form
         .get("ApplicationSid")
         .map(|_| vec![redirect_to(&settings.voice)]);
@@ -95,18 +96,14 @@ pub fn new_call(settings: &Settings, form: &Form, now: u64) -> Result<Value, Inv
         ));
     }
 
-    let mut details = Vec::new();
-    // Machine detection is not supported, so its result is always `unknown`.
-    if form.get("MachineDetection").is_some() {
-        details.push(("AnsweredBy".into(), "unknown".into()));
-    }
+    let (detection, detect) = Detection::of_form(form)?.unzip();
     let leg = Leg {
         from: settings.number(from).unwrap_or_else(|| from.to_owned()),
         to: destination.name,
         caller_id: caller_id.clone(),
         direction: "outbound-api".to_owned(),
         status: "queued".to_owned(),
-        details,
+        detection,
         created_at: now,
         program: Program {
             url: String::new(),
@@ -125,10 +122,14 @@ pub fn new_call(settings: &Settings, form: &Form, now: u64) -> Result<Value, Inv
     };
 
     let ring_s = form.number("Timeout", 600)?.unwrap_or(60);
-    Ok(json!({
+    let mut order = json!({
         "to": destination.target, "as": FIRST_LEG, "from": caller_id,
         "headers": destination.headers, "ring_s": ring_s, "state": session,
-    }))
+    });
+    if let Some(detect) = detect {
+        order["detect"] = detect;
+    }
+    Ok(order)
 }
 
 /// Like [`new_call`], for the form of a new participant of the room with this name.

@@ -15,7 +15,7 @@ use crate::session::Activity;
 use crate::webhook::Target;
 
 // The limits of the `play` command, for one prompt and for its list of prompts.
-const TEXT_BYTES_MAX: usize = 1_000;
+pub(crate) const TEXT_BYTES_MAX: usize = 1_000;
 const DIGITS_MAX: usize = 64;
 const LIST_MAX: usize = 32;
 const LIST_BYTES_MAX: usize = 4_096;

@@ -1,4 +1,4 @@
-//! Runs `Record`, and the recordings of a leg that `Dial` and the REST API start.
+//! Runs `Record`, and the recordings of a leg that `Dial`, `Start` and the REST API start.
 //!
 //! Each recording becomes a `record` command, and takes its options from the attributes of an
 //! [`Element`]. The parameters of a REST request are first converted to the attributes of a `Dial`.
@@ -48,6 +48,9 @@ pub(crate) struct RunningRecording {
     started_at: u64,
     channels: u64,
     is_paused: bool,
+    /// The `name` of the `Recording` noun that has started it, which is empty if that has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    label: Option<String>,
 }
 
 impl RunningRecording {
@@ -136,6 +139,7 @@ pub fn new_recording(
         started_at: now,
         channels,
         is_paused: false,
+        label: None,
     };
     Ok(running.resource(&settings.account_sid, call_key))
 }
@@ -272,6 +276,7 @@ impl Interpreter<'_> {
             started_at: self.now,
             channels,
             is_paused: false,
+            label: (verb.name == "Recording").then(|| verb.get("name").unwrap_or_default().into()),
         });
         if let Some(callback) = callback {
             let mut extra_params = self.owner_params(&recording);
@@ -308,6 +313,51 @@ impl Interpreter<'_> {
         let sid = self.new_recording_sid(leg_name, source);
         let recording = self.record_leg(leg_name, &sid, verb, source, json!({}));
         recording.map(Some)
+    }
+
+    /// Returns the names of the leg's running recordings that a `Start` has begun, and whose label
+    /// matches.
+    fn background_recordings(&self, leg: &str, matches: impl Fn(&str) -> bool) -> Vec<String> {
+        let is_wanted = |running: &&RunningRecording| {
+            let name = RecordingName::parse(&running.name);
+            running.label.as_deref().is_some_and(&matches)
+                && name.is_some_and(|name| name.leg == leg_number(leg))
+        };
+        let wanted = self.session.running_recordings.iter().filter(is_wanted);
+        wanted.map(|running| running.name.clone()).collect()
+    }
+
+    /// Runs `Recording` in `Start`. One with the same name continues instead, so that a document
+    /// that is requested repeatedly gives one file.
+    pub(crate) fn start_background_recording(&mut self, leg: &str, noun: &Element) {
+        let label = noun.get("name").unwrap_or_default();
+        if !self
+            .background_recordings(leg, |own| own == label)
+            .is_empty()
+        {
+            return;
+        }
+
+        let options = noun
+            .clone()
+            .with_attribute("record", noun.get("channels").unwrap_or("dual"))
+            .with_attribute("recordingTrack", noun.get("track").unwrap_or_default());
+        let sid = self.new_recording_sid(leg, REST_API);
+        if let Err(reason) = self.record_leg(leg, &sid, &options, REST_API, json!({})) {
+            self.warn(noun.diagnostic(&format!("{reason}; skipping it")));
+        }
+    }
+
+    /// Runs `Recording` in `Stop`. Without a name, it stops all that the leg's `Start` has begun.
+    pub(crate) fn stop_background_recording(&mut self, leg: &str, noun: &Element) {
+        let wanted = noun.get("name");
+        let names = self.background_recordings(leg, |own| wanted.is_none_or(|name| name == own));
+        if names.is_empty() {
+            self.warn(noun.diagnostic("it names no running recording"));
+        }
+        for name in names {
+            self.control_recording(leg, &name, "stopped");
+        }
     }
 
     /// Starts, pauses, resumes or stops a recording for the REST API.

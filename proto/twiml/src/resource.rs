@@ -12,7 +12,7 @@ use serde::Deserialize as _;
 use serde_json::{Value, json};
 
 use crate::document::Element;
-use crate::session::{Leg, Room, Session};
+use crate::session::{Activity, Leg, Room, Session};
 use crate::sid::{
     RecordingName, SidKind, call_sid, conference_id_of, conference_sid, leg_number, room_name,
 };
@@ -93,10 +93,6 @@ pub fn complete_resource(account_sid: &str, mut base_fields: Value) -> Value {
 impl Leg {
     /// Returns the leg's call resource. Its SID is derived from the call key and the leg's name.
     pub(crate) fn resource(&self, account_sid: &str, call_key: &str, leg_name: &str) -> Value {
-        let detail = |wanted: &str| {
-            let found = self.details.iter().find(|(name, _)| name == wanted);
-            found.map(|(_, value)| value)
-        };
         let status = match &*self.status {
             "initiated" => "queued",
             status => status,
@@ -113,9 +109,9 @@ impl Leg {
             "start_time": self.answered_at.map(date),
             "end_time": self.ended_at.map(date),
             "duration": self.ended_at.map(|end| self.duration(end).to_string()),
-            "answered_by": detail("AnsweredBy"),
-            "caller_name": detail("CallerName"),
-            "forwarded_from": detail("ForwardedFrom"),
+            "answered_by": self.detail("AnsweredBy"),
+            "caller_name": self.detail("CallerName"),
+            "forwarded_from": self.detail("ForwardedFrom"),
         });
         complete_resource(account_sid, base_fields)
     }
@@ -160,6 +156,13 @@ impl CallState {
     #[must_use]
     pub fn callees(&self, leg: &str) -> Vec<String> {
         self.session.callees(leg)
+    }
+
+    /// Returns whether a leg is in a `Connect`.
+    #[must_use]
+    pub fn is_connected_to_bot(&self, leg: &str) -> bool {
+        let activity = self.session.legs.get(leg).map(|leg| &leg.activity);
+        matches!(activity, Some(Activity::Await(verb)) if verb.name == "Connect")
     }
 
     /// Returns the resources of a leg's recordings that are running or paused, oldest first.

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::conference_callbacks::Sequencer;
 use crate::conference_end::EndedRoom;
 use crate::cookies::Cookies;
+use crate::detection::Detection;
 use crate::document::Element;
 use crate::prompts::PromptCursor;
 use crate::recording::RunningRecording;
@@ -153,7 +154,7 @@ pub(crate) enum Activity {
     /// A `Record`, and the recording's name.
     Record(Element, String),
     Dial(Dialling),
-    /// The leg waits for the end of this `Connect` or `Refer`.
+    /// The leg waits for the end of this `Connect` or `Refer`, or for its machine detection.
     Await(Element),
     /// The leg's timer will start the application's `fallback` commands, for this reason.
     Failed(String),
@@ -291,9 +292,17 @@ pub(crate) struct Leg {
     pub(crate) listeners: Vec<Stream>,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) room: Option<Room>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) detection: Option<Detection>,
 }
 
 impl Leg {
+    /// Returns the value of one of its further parameters.
+    pub(crate) fn detail(&self, wanted: &str) -> Option<&str> {
+        let found = self.details.iter().find(|(name, _)| name == wanted);
+        found.map(|(_, value)| value.as_str())
+    }
+
     /// Returns the seconds from its answer to its end or to `now`, rounded up.
     pub(crate) fn duration(&self, now: u64) -> u64 {
         let end = self.ended_at.unwrap_or(now);

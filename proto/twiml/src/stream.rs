@@ -6,6 +6,7 @@
 
 use serde_json::json;
 
+use crate::conversation::CONVERSATION_RELAY;
 use crate::document::Element;
 use crate::interpreter::Interpreter;
 use crate::requests::WithoutAction;
@@ -64,7 +65,7 @@ impl Interpreter<'_> {
         let callback =
             self.optional_target(leg_name, noun, "statusCallback", "statusCallbackMethod");
         let sid = format!("MZ{}", self.event_text("id"));
-        self.output.stream_sid = Some(sid.clone());
+        self.output.stream_sid = (noun.name == "Stream").then(|| sid.clone());
         Stream {
             name: noun.get("name").unwrap_or(&sid).to_owned(),
             sid,
@@ -82,12 +83,19 @@ impl Interpreter<'_> {
         let noun = &verb.children[0];
         // An invalid `action` fails the verb now, before the stream starts.
         self.resolve_action(leg_name, &verb)?;
-        let stream = self.new_stream(leg_name, noun);
+        let stream = if noun.name == CONVERSATION_RELAY {
+            self.check_conversation(noun)?;
+            let stream = self.new_stream(leg_name, noun);
+            self.start_conversation(leg_name, noun, &stream.sid);
+            stream
+        } else {
+            let arguments = json!({"url": noun.get("url"), "parameters": noun.parameters()});
+            self.command_for(leg_name, "stream", arguments);
+            self.new_stream(leg_name, noun)
+        };
 
-        let arguments = json!({"url": noun.get("url"), "parameters": noun.parameters()});
         // The command answers a caller once the bot has accepted. No event reports that, so the leg
         // counts as answered unless the stream ends while it still rings.
-        self.command_for(leg_name, "stream", arguments);
         self.mark_answered(leg_name);
         self.report_stream(leg_name, &stream, "stream-started", None);
 
@@ -98,17 +106,10 @@ impl Interpreter<'_> {
         Ok(())
     }
 
-    /// Runs `Start`. It replaces a stream of the same name, so that a document that is requested
-    /// repeatedly does not accumulate streams.
-    pub(crate) fn start_listener(&mut self, leg_name: &str, verb: &Element) {
-        let noun = &verb.children[0];
+    /// Runs `Stream` in `Start`. It replaces a stream of the same name, so that a document that is
+    /// requested repeatedly does not accumulate streams.
+    pub(crate) fn start_listener(&mut self, leg_name: &str, noun: &Element) {
         let stream = self.new_stream(leg_name, noun);
-        // The command answers the caller, also if a callee's document has this verb.
-        if self.leg(leg_name).answered_at.is_none() {
-            self.command_for(leg_name, "answer", json!({}));
-            self.mark_answered(leg_name);
-        }
-
         self.stop_matching_streams(leg_name, |running| running.name == stream.name);
         let others = self
             .leg(leg_name)
@@ -128,11 +129,9 @@ impl Interpreter<'_> {
             self.leg(leg_name).listeners.push(stream);
         } else {
             let error = format!("the leg has {LISTENERS_MAX} streams already");
-            self.warn(format!("line {}: <Start>: {error}", verb.line));
+            self.warn(format!("line {}: <Start>: {error}", noun.line));
             self.report_stream(leg_name, &stream, "stream-error", Some(&error));
         }
-
-        self.defer(leg_name, Activity::Next);
     }
 
     /// Stops the leg's streams that match. Returns whether there are any.
@@ -161,17 +160,16 @@ impl Interpreter<'_> {
         has_any
     }
 
-    /// Runs `Stop`. Without a name, it stops all streams of the leg.
-    pub(crate) fn run_stop_verb(&mut self, leg_name: &str, verb: &Element) {
-        let wanted = verb.children[0].get("name");
+    /// Runs `Stream` in `Stop`. Without a name, it stops all streams of the leg.
+    pub(crate) fn stop_listener(&mut self, leg_name: &str, noun: &Element) {
+        let wanted = noun.get("name");
         let is_wanted = |stream: &&Stream| {
             wanted.is_none_or(|wanted| wanted == stream.name || wanted == stream.sid)
         };
         if !self.stop_matching_streams(leg_name, is_wanted) {
-            let line = verb.line;
+            let line = noun.line;
             self.warn(format!("line {line}: <Stop> names no running stream"));
         }
-        self.defer(leg_name, Activity::Next);
     }
 
     /// Handles the end of a stream. If it is the unnamed stream, the leg's `Connect` ends too.
@@ -186,13 +184,13 @@ impl Interpreter<'_> {
                 .next(),
             None => leg.stream.take(),
         };
-        if let Some(stream) = ended {
+        if let Some(stream) = &ended {
             let event = if error.is_some() {
                 "stream-error"
             } else {
                 "stream-stopped"
             };
-            self.report_stream(leg_name, &stream, event, error);
+            self.report_stream(leg_name, stream, event, error);
         }
 
         if let Activity::Await(verb) = self.leg(leg_name).activity.clone()
@@ -205,17 +203,14 @@ impl Interpreter<'_> {
                 "ringing".clone_into(&mut leg.status);
             }
 
-            let status = if error.is_some() {
-                "failed"
-            } else {
-                "completed"
+            let result = match ended {
+                Some(stream) if verb.children[0].name == CONVERSATION_RELAY => {
+                    self.conversation_result(&stream.sid)
+                }
+                _ if error.is_some() => params([("StreamStatus", "failed")]),
+                _ => params([("StreamStatus", "completed")]),
             };
-            self.finish_verb(
-                leg_name,
-                &verb,
-                params([("StreamStatus", status)]),
-                WithoutAction::NextVerb,
-            );
+            self.finish_verb(leg_name, &verb, result, WithoutAction::NextVerb);
         }
     }
 }

@@ -40,6 +40,10 @@ pub struct Update {
     /// dial only what `dial_to` lists.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_from_network: bool,
+    /// Whether the call rejects it if the leg's stream has just lost its host. It is set for a
+    /// hang-up that the stream's bot may have sent.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_guarded: bool,
 }
 
 /// Starts a recording, or with `Status` changes it.

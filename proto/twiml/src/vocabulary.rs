@@ -2,8 +2,8 @@
 //! against them.
 //!
 //! As at Twilio, an unknown attribute or an invalid value is a warning, and the default applies. An
-//! unknown, misplaced or incomplete element is a warning too, and is skipped. Only an element that
-//! Twilio would run and callring cannot is an error.
+//! unknown, misplaced or incomplete element is a warning too, and is skipped. An element that Twilio
+//! would run and callring cannot is an error, unless it would only run in the background.
 
 use std::ops::RangeInclusive;
 
@@ -44,12 +44,18 @@ const ELEMENTS: &[(&str, &str, &str)] = &[
     (
         "Number",
         "",
-        "sendDigits url method=GET|POST statusCallback statusCallbackMethod=GET|POST statusCallbackEvent",
+        "sendDigits url method=GET|POST statusCallback statusCallbackMethod=GET|POST statusCallbackEvent \
+         machineDetection=Enable|DetectMessageEnd machineDetectionTimeout=1..600 machineDetectionSpeechThreshold=1..60000 \
+         machineDetectionSpeechEndThreshold=1..60000 machineDetectionSilenceTimeout=1..60000 \
+         amdStatusCallback amdStatusCallbackMethod=GET|POST",
     ),
     (
         "Sip",
         "",
-        "url method=GET|POST statusCallback statusCallbackMethod=GET|POST statusCallbackEvent",
+        "url method=GET|POST statusCallback statusCallbackMethod=GET|POST statusCallbackEvent \
+         machineDetection=Enable|DetectMessageEnd machineDetectionTimeout=1..600 machineDetectionSpeechThreshold=1..60000 \
+         machineDetectionSpeechEndThreshold=1..60000 machineDetectionSilenceTimeout=1..60000 \
+         amdStatusCallback amdStatusCallbackMethod=GET|POST",
     ),
     (
         "Client",
@@ -69,9 +75,34 @@ const ELEMENTS: &[(&str, &str, &str)] = &[
     ("Hangup", "", ""),
     ("Reject", "", "reason=rejected|busy"),
     ("Refer", "Sip", "action method=GET|POST"),
-    ("Connect", "Stream", "action method=GET|POST"),
-    ("Start", "Stream", ""),
-    ("Stop", "Stream", ""),
+    (
+        "Connect",
+        "Stream ConversationRelay",
+        "action method=GET|POST",
+    ),
+    ("Start", "Stream Recording", ""),
+    ("Stop", "Stream Recording", ""),
+    (
+        "Recording",
+        "",
+        "name channels=mono|dual track=both|inbound|outbound trim=do-not-trim \
+         recordingStatusCallback recordingStatusCallbackMethod=GET|POST recordingStatusCallbackEvent",
+    ),
+    // The attributes from `ttsProvider` on tune Twilio's providers, and have no effect.
+    (
+        "ConversationRelay",
+        "Parameter Language",
+        "url welcomeGreeting language ttsLanguage transcriptionLanguage voice hints speechTimeout events debug \
+         interruptible=none|dtmf|speech|any|true|false welcomeGreetingInterruptible=none|dtmf|speech|any|true|false \
+         reportInputDuringAgentSpeech=none|dtmf|speech|any|true|false dtmfDetection? preemptible? \
+         partialPrompts=false profanityFilter=false ttsProvider transcriptionProvider speechModel interruptSensitivity \
+         elevenlabsTextNormalization deepgramSmartFormat ignoreBackchannel eotThreshold applicationReconnect",
+    ),
+    (
+        "Language",
+        "",
+        "code voice ttsProvider transcriptionProvider speechModel",
+    ),
     (
         "Stream",
         "Parameter",
@@ -80,9 +111,10 @@ const ELEMENTS: &[(&str, &str, &str)] = &[
     ("Parameter", "", "name value"),
 ];
 /// The elements of TwiML that callring lacks.
-const UNSUPPORTED: &str = "Application Assistant Autopilot Conversation ConversationRelay Echo \
-                           Enqueue Leave Pay Queue Recording Room Sim Siprec Sms Transcription \
-                           VirtualAgent WhatsApp";
+const UNSUPPORTED: &str = "Application Assistant Autopilot Conversation Echo Enqueue Leave Pay \
+                           Queue Room Sim Sms VirtualAgent WhatsApp";
+/// Those that it lacks and skips, because Twilio runs them beside the call.
+const UNSUPPORTED_IN_BACKGROUND: &str = "Siprec Transcription";
 /// The elements whose text has a meaning.
 const WITH_TEXT: &str = "Say Play Dial Number Sip Client Identity Conference Redirect";
 /// The maximum number of targets of one `Dial`.
@@ -174,14 +206,14 @@ fn skip_reason(element: &Element) -> Option<&'static str> {
             "needs a name of at most 128 characters"
         }
         "Refer" if element.children.is_empty() => "needs a <Sip>",
-        "Connect" | "Start" | "Stop" if element.children.is_empty() => "needs a <Stream>",
+        "Connect" | "Start" | "Stop" if element.children.is_empty() => "has no noun that can run",
         "Parameter" if element.get("name").is_none() => "needs a `name`",
         _ => return None,
     })
 }
 
 /// Removes a verb's surplus nouns, each with a warning. A `Dial` has either one `Conference` or up
-/// to [`NOUNS_MAX`] other nouns, and the other verbs with nouns have one.
+/// to [`NOUNS_MAX`] other nouns, and `Refer` and `Connect` have one.
 fn limit_nouns(verb: &mut Element, warnings: &mut Vec<String>) {
     let is_room = |noun: &Element| noun.name == "Conference";
     let limit = match &*verb.name {
@@ -189,7 +221,7 @@ fn limit_nouns(verb: &mut Element, warnings: &mut Vec<String>) {
             return warnings.push(verb.diagnostic("it has no target"));
         }
         "Dial" if !is_room(&verb.children[0]) => NOUNS_MAX,
-        "Dial" | "Refer" | "Connect" | "Start" | "Stop" => 1,
+        "Dial" | "Refer" | "Connect" => 1,
         _ => return,
     };
 
@@ -215,6 +247,10 @@ fn check_children(
         let start = format!("line {}: <{}>", child.line, child.name);
         if is_among(UNSUPPORTED, &child.name) {
             return Err(format!("{start} is not supported"));
+        }
+        if is_among(UNSUPPORTED_IN_BACKGROUND, &child.name) {
+            warnings.push(format!("{start} is not supported, and is skipped"));
+            continue;
         }
         if !is_among(allowed, &child.name) {
             warnings.push(format!(

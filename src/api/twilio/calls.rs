@@ -56,6 +56,8 @@ const CONCURRENT_QUERIES: usize = 16;
 const STATES_PER_QUERY: usize = 64;
 /// For how long the response to an update waits until the call has applied it.
 const UPDATE_TIMEOUT: Duration = Duration::from_millis(500);
+/// For how long a hang-up waits for the check of its leg's stream. It is then sent without one.
+const STREAM_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause between two queries, while a request waits for a call to change.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -74,9 +76,15 @@ pub(super) struct LiveCall {
     is_up_to_date: bool,
     /// Whether it has a recording that has ended and is not stored yet.
     pub(super) is_uploading: bool,
+    /// The names of the legs that have not ended. The session learns of an end a little later.
+    legs: Vec<String>,
 }
 
 impl LiveCall {
+    fn is_in_connect(&self, leg: &str) -> bool {
+        self.legs.iter().any(|live| live == leg) && self.state.is_connected_to_bot(leg)
+    }
+
     /// Reads the JSON of a `CallSnapshot`, in which a member reports the call with this key.
     /// Returns `None` if the call has ended, or if the snapshot omits the TwiML session.
     fn from_snapshot(account_sid: &str, key: &str, snapshot: &str) -> Option<Self> {
@@ -96,6 +104,7 @@ impl LiveCall {
             state: CallState::new(account_sid, key, snapshot.get("state")?),
             is_up_to_date: is_queue_empty && !is_handling_signal,
             is_uploading: snapshot["uploading"] == true,
+            legs: snapshot["legs"].as_object()?.keys().cloned().collect(),
         })
     }
 }
@@ -460,27 +469,37 @@ impl AccountRequest<'_> {
         key: &str,
         update: &Update,
     ) -> Result<bool, TwilioError> {
+        let mut update = update.clone();
         let body = update_signal(self.api, update.clone());
         if body.to_string().len() > SIGNAL_BYTES_MAX {
             let reason = "the parameters exceed 4 KiB; use Url in place of Twiml";
             return Err(TwilioError::invalid(INVALID_PARAMETER, reason));
         }
 
-        let signal = RemoteSignal {
+        let mut signal = RemoteSignal {
             app: self.app.config.settings.name.to_owned(),
             signal_id: idempotency_key(self.headers)?,
             body,
         };
 
         let key = key.parse().map_err(|_| self.not_found())?;
-        match self.api.node.signal(key, json!(signal).to_string()).await {
-            Ok(()) => Ok(true),
-            Err(
-                SignalError::NoCall
-                | SignalError::Ended
-                | SignalError::Refused(SignalRejection::Forbidden),
-            ) => Ok(false),
-            Err(error) => Err(TwilioError::unavailable(error.to_string())),
+        let deadline = Instant::now() + STREAM_CHECK_TIMEOUT;
+        loop {
+            match self.api.node.signal(key, json!(signal).to_string()).await {
+                Ok(()) => return Ok(true),
+                // The call is asking the host of the leg's stream.
+                Err(SignalError::Refused(SignalRejection::Full)) if update.is_guarded => {
+                    sleep(POLL_INTERVAL).await;
+                    update.is_guarded = Instant::now() < deadline;
+                    signal.body = update_signal(self.api, update.clone());
+                }
+                Err(
+                    SignalError::NoCall
+                    | SignalError::Ended
+                    | SignalError::Refused(SignalRejection::Forbidden),
+                ) => return Ok(false),
+                Err(error) => return Err(TwilioError::unavailable(error.to_string())),
+            }
         }
     }
 
@@ -519,8 +538,19 @@ impl AccountRequest<'_> {
             update.interrupts = state.callees(leg);
             update.interrupts.push(leg.to_owned());
         }
+        update.is_guarded =
+            self.form.get("Status") == Some("completed") && state.is_connected_to_bot(leg);
 
-        self.send_update(state.key(), &update).await
+        let is_accepted = self.send_update(state.key(), &update).await?;
+        if !is_accepted && update.is_guarded {
+            let call = self.query_call(state.key()).await?;
+            if call.is_some_and(|call| call.is_in_connect(leg)) {
+                let reason = "The call's stream has just lost its node, and is resumed on a new \
+                              connection. To end the call all the same, repeat this in 5 seconds.";
+                return Err(TwilioError::invalid(INVALID_CALL_STATE, reason));
+            }
+        }
+        Ok(is_accepted)
     }
 
     /// Deletes a leg that has ended. Its recordings stay.

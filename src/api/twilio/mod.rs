@@ -24,8 +24,10 @@ mod upstream;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
+use axum::body::Body;
 use axum::extract::{Path, Request, State};
 use axum::http::header::{AUTHORIZATION, CONNECTION, WWW_AUTHENTICATE};
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
@@ -134,6 +136,8 @@ struct AccountRequest<'a> {
     headers: &'a HeaderMap,
     /// The parameters of its query and its body.
     form: Form,
+    /// Whether `upstream_url` gets the request if the response is 404.
+    upstream_follows: bool,
     /// The members that have missed a query of this request. Later queries do not wait for them.
     /// The lock is needed because a list runs several queries concurrently.
     unreachable: Mutex<Vec<String>>,
@@ -393,30 +397,60 @@ impl UnauthenticatedRequest<'_> {
         let (head, body) = request.into_parts();
         let segments = Vec::from_iter(path.trim_end_matches(".json").split('/'));
 
+        match self.upstream_for_recordings(&head, path, &segments) {
+            Some(origin) => {
+                let local = self.respond(&head, body, path, &segments, true);
+                upstream::unless_found(local, self.app, origin, &head).await
+            }
+            None => self.respond(&head, body, path, &segments, false).await,
+        }
+    }
+
+    /// Returns the server that is asked for the recordings of this request if callring lacks them.
+    /// No password but the application's secret is ever sent there.
+    fn upstream_for_recordings(&self, head: &Parts, path: &str, segments: &[&str]) -> Option<&str> {
+        let origin = self.twiml.config.upstream.as_deref()?;
+        let is_allowed = || match head.headers.contains_key(AUTHORIZATION) {
+            true => self.app.outlet.has_secret(&password(&head.headers)) == Some(true),
+            false => head.method != Method::DELETE && audio_file(path, segments).is_some(),
+        };
+        (upstream::is_for_recordings(head, segments) && is_allowed()).then_some(origin)
+    }
+
+    /// Like [`Self::serve`], without asking the upstream for recordings. If the upstream
+    /// follows, the list of an unknown call or conference is 404.
+    async fn respond(
+        &self,
+        head: &Parts,
+        body: Body,
+        path: &str,
+        segments: &[&str],
+        upstream_follows: bool,
+    ) -> RestResult {
         // The audio of a recording needs no password: its SID is the credential.
         let is_read = matches!(head.method, Method::GET | Method::HEAD);
-        if is_read && let Some(name) = audio_file(path, &segments) {
-            return audio::serve(self.twiml, name, &head, self.permit.clone()).await;
+        if is_read && let Some(name) = audio_file(path, segments) {
+            return audio::serve(self.twiml, name, head, self.permit.clone()).await;
         }
 
         // A request that is forwarded to Twilio needs the application's secret, not just an API
         // token.
         if let Some(origin) = &self.twiml.config.upstream
-            && upstream::is_unimplemented(self.twiml, &segments)
+            && upstream::is_unimplemented(self.twiml, segments)
         {
             if !self.is_password(&password(&head.headers), None) {
                 return Err(unauthorised(self.remote, &head.headers, "the auth token"));
             }
             self.permit.set_authenticated();
             self.audit(&head.method, &head.uri);
-            return upstream::forward(self.app, origin, &head, body).await;
+            return upstream::forward(self.app, origin, head, body).await;
         }
 
-        self.authorise(&head.headers, right_for(&head.method, &segments))?;
+        self.authorise(&head.headers, right_for(&head.method, segments))?;
         self.permit.set_authenticated();
 
         let respond = async {
-            let form = forms::read(&head, body).await?;
+            let form = forms::read(head, body).await?;
             // An update of a participant also goes to its leg, where it can make the call dial.
             let is_participant = matches!(segments[..], [.., "Participants", _]);
             if head.method == Method::POST && is_participant && form.updates_call() {
@@ -431,9 +465,10 @@ impl UnauthenticatedRequest<'_> {
                 uri: &head.uri,
                 headers: &head.headers,
                 form,
+                upstream_follows,
                 unreachable: Mutex::default(),
             };
-            Box::pin(account.route(head.method.as_str(), &segments)).await
+            Box::pin(account.route(head.method.as_str(), segments)).await
         };
 
         let timed_out = |_| HttpError(StatusCode::REQUEST_TIMEOUT, "the request timed out".into());

@@ -167,6 +167,15 @@ impl AccountRequest<'_> {
         })
     }
 
+    /// Returns whether callring has or has had this leg or conference.
+    async fn is_known(&self, owner: &str) -> Result<bool, TwilioError> {
+        if is_sid(owner, "CA") {
+            return Ok(none_if_not_found(self.find_leg(owner).await)?.is_some());
+        }
+        Ok(none_if_not_found(self.find_room(owner).await)?.is_some()
+            || none_if_not_found(self.find_ended(owner).await)?.is_some())
+    }
+
     pub(super) async fn list_recordings(&self, owner: Option<&str>) -> RestResult {
         dates::reject_others(&self.form, &["DateCreated"])?;
         let created = DateFilter::read(&self.form, "DateCreated")?;
@@ -191,6 +200,10 @@ impl AccountRequest<'_> {
             if recordings.is_complete {
                 break;
             }
+        }
+
+        if resources.is_empty() && self.upstream_follows && !self.is_known(owner).await? {
+            return Err(self.not_found());
         }
 
         resources.retain(|recording| filter.allows(recording));

@@ -1,5 +1,6 @@
 //! Forwards the requests for resources that callring does not implement, such as `Messages`, to the
-//! application's `upstream_url`. An SDK can then use callring as its only base URL.
+//! application's `upstream_url`. An SDK can then use callring as its only base URL. The recordings that
+//! Twilio made before the application moved are forwarded too.
 //!
 //! A request is sent once and never retried. The error text states whether it may have arrived.
 
@@ -15,13 +16,16 @@ use callring_runtime::http::{self, Content, Url};
 use callring_runtime::service_errors::{Service, ServiceKind};
 use callring_webhooks::RemoteApp;
 use callring_webhooks::twiml::Twiml;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::{RestResult, not_found};
+use super::{RestResult, none_if_not_found, not_found};
 
 const BODY_BYTES_MAX: usize = 1 << 20;
 /// The time for the request's body, and for the head of the response.
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// A recording that the storage has not found within this time is looked for upstream too. The
+/// storage waits longer, because the recording may be about to be stored.
+const HEAD_START: Duration = Duration::from_secs(1);
 /// Marks a request that has been passed on (RFC 9110 7.6.3).
 const OWN_VIA: &str = "1.1 callring";
 /// The hop-by-hop header fields (RFC 9110 7.6.1), and those that the HTTP client sets itself.
@@ -36,6 +40,48 @@ pub(super) fn is_unimplemented(twiml: &Twiml, path: &[&str]) -> bool {
         "incomingphonenumbers" => twiml.config.settings.numbers.is_empty(),
         _ => true,
     }
+}
+
+/// Returns whether a request with this path is for recordings or transcriptions that exist already.
+pub(super) fn is_for_recordings(head: &Parts, path: &[&str]) -> bool {
+    matches!(head.method.as_str(), "GET" | "HEAD" | "DELETE")
+        && matches!(
+            path,
+            ["Recordings" | "Transcriptions", ..] | ["Calls" | "Conferences", _, "Recordings", ..]
+        )
+}
+
+/// Returns the `local` response to a request for recordings, or the upstream's if that is 404.
+pub(super) async fn unless_found(
+    local: impl Future<Output = RestResult>,
+    app: &RemoteApp,
+    origin: &str,
+    head: &Parts,
+) -> RestResult {
+    let mut local = Box::pin(local);
+    let mut remote = Box::pin(forward(app, origin, head, Body::empty()));
+    let early = async {
+        sleep(HEAD_START).await;
+        (&mut remote).await
+    };
+
+    tokio::select! {
+        biased;
+        result = &mut local => match none_if_not_found(result)? {
+            Some(response) => Ok(response),
+            None => remote.await,
+        },
+        // Twilio lists no recordings for a call that it does not have, so a list waits.
+        result = early, if !is_list(head) => match result {
+            Ok(response) if response.status().as_u16() < 400 => Ok(response),
+            result => none_if_not_found(local.await)?.map_or(result, Ok),
+        },
+    }
+}
+
+fn is_list(head: &Parts) -> bool {
+    let path = head.uri.path().trim_end_matches(".json");
+    path.ends_with("/Recordings") || path.ends_with("/Transcriptions")
 }
 
 /// Returns whether a header field is forwarded. CORS fields are not, because `cors_origins` alone

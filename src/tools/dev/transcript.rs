@@ -88,6 +88,10 @@ fn print_exchange(mut fields: Fields, journal: &Journal) {
         return print_twiml_request(&key, &url, fields, journal);
     }
 
+    if let Some(line) = take(&mut fields, "conversation") {
+        return journal.add(&key, &printable(&line));
+    }
+
     let kind = take(&mut fields, "event").unwrap_or_default();
     let Some(body) = take(&mut fields, "body") else {
         return journal.add(&key, &format!("→ {kind} (hidden after a secret collect)"));

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use callring_proto::base::ids::NodeId;
+use callring_proto::cluster::view::View;
 use callring_runtime::node::Node;
 use callring_runtime::util::{JoinSetExt as _, spawn};
 use serde::{Deserialize, Serialize};
@@ -63,6 +64,8 @@ pub(crate) enum SyncMessage {
     },
     /// An event for the receiver's watchers.
     WatchedEvent { app: String, text: String },
+    /// A caller at the sender waits for the recogniser, so the receiver's recordings give way.
+    LateUtterance { app: String },
 }
 
 /// The outgoing queues to the other members.
@@ -107,6 +110,20 @@ impl ClusterSync {
             return false;
         }
         outbox.try_send(bytes).is_ok()
+    }
+
+    /// Makes the application's recordings on all members give way to a caller.
+    fn report_late_utterance(&self, app: &RemoteApp, view: &View) {
+        app.transcriptions.on_late_utterance();
+
+        let message = SyncMessage::LateUtterance {
+            app: app.config.settings.name.into(),
+        };
+        for member in view.live() {
+            if member.id.node != view.me.node && !member.meta.is_release_0_1() {
+                self.send(member.id.node, &message);
+            }
+        }
     }
 }
 
@@ -196,6 +213,9 @@ impl RemoteApps {
                 *was_active = is_active;
 
                 expire_advertisements(app);
+                if app.transcriptions.has_late_utterance() {
+                    sync.report_late_utterance(app, &view);
+                }
             }
 
             let _ = timeout(ADVERTISE_INTERVAL, sync.changed.notified()).await;
@@ -220,6 +240,11 @@ impl RemoteApps {
     /// `Job` gets a result.
     fn on_message(self: &Arc<Self>, from: NodeId, message: SyncMessage) {
         match message {
+            SyncMessage::LateUtterance { app } => {
+                if let Some(app) = self.app(&app) {
+                    app.transcriptions.on_late_utterance();
+                }
+            }
             SyncMessage::Advertise {
                 app,
                 capacities,

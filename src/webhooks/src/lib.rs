@@ -73,7 +73,8 @@ use self::health::CircuitBreaker;
 use self::pool::WorkerPool;
 use self::signing::Secrets;
 pub use self::signing::auth_token_warning;
-use self::speech::recogniser::RecogniserLimits;
+use self::speech::recogniser::utterance_limit;
+use self::speech::transcription::TranscriptionQueue;
 pub use self::stats::AppStats;
 use self::stats::{DeliveryCounters, StreamCounters};
 use self::twiml::Twiml;
@@ -134,7 +135,9 @@ pub struct RemoteApp {
     advertisements: Mutex<Advertisements>,
     delivery_counters: Mutex<DeliveryCounters>,
     pins: PinTally,
-    recogniser: RecogniserLimits,
+    /// Limits the utterances that are open at the recogniser.
+    utterances: Bulkhead,
+    transcriptions: TranscriptionQueue,
     /// Limits the requests that the REST API has forwarded to `upstream_url`.
     pub upstream: Bulkhead,
     pub stream_counters: Mutex<StreamCounters>,
@@ -176,7 +179,8 @@ impl RemoteApp {
             advertisements: Mutex::default(),
             delivery_counters: Mutex::default(),
             pins: PinTally::default(),
-            recogniser: RecogniserLimits::new(config.max_asked, &config.speech),
+            utterances: utterance_limit(config.max_asked, &config.speech),
+            transcriptions: TranscriptionQueue::new(),
             upstream: Bulkhead::new(UPSTREAM_LIMITS),
             stream_counters: Mutex::default(),
         })

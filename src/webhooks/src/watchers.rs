@@ -124,6 +124,7 @@ fn redacted_event(
 
     event.remove("state");
     event.remove("text");
+    event.remove("handoff");
     if delivery.secret {
         const SAFE_FIELDS: [&str; 10] = [
             "call", "n", "id", "event", "leg", "legs", "bridged", "why", "status", "cause",

@@ -41,7 +41,8 @@ pub(super) fn agent(delivery: &Delivery<'_>) -> Value {
     let timer = json!({"timer": {"prompt": 5 + delivery.nonce % 40}});
     match delivery.body["event"].as_str().unwrap_or_default() {
         "incoming" => {
-            json!([{"stream": {"connect_first": delivery.nonce.is_multiple_of(2)}}, timer])
+            let verb = ["stream", "stream", "conversation"][delivery.nonce as usize % 3];
+            json!([{verb: {"connect_first": delivery.nonce.is_multiple_of(2)}}, timer])
         }
         "timer" => json!([{"play": "prompt"}, timer]),
         "streamed" | "left" => json!([{"hangup": {}}, {"timer": {"prompt": null}}]),

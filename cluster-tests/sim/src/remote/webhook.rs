@@ -94,7 +94,7 @@ impl Webhook {
     pub(crate) fn new(kind: WorkloadKind) -> Self {
         Self {
             twiml: (kind == WorkloadKind::Twiml).then(TwimlServer::default),
-            has_recogniser: kind == WorkloadKind::Speech,
+            has_recogniser: matches!(kind, WorkloadKind::Speech | WorkloadKind::Streams),
             ..Self::default()
         }
     }

@@ -26,13 +26,22 @@ const DIGIT_PAUSE_LENGTH: Ms = 500;
 /// The minimum interval between two measurements of a recording's silence.
 const SILENCE_POLL_MIN: Ms = 500;
 
+/// Returns what is left to play of a prompt: its remaining parts, or else the prompt itself.
+fn remaining_parts(prompt: &str) -> Vec<String> {
+    match Speech::parse(prompt).zip(Speech::parts_played(prompt)) {
+        Some((speech, played)) => speech.parts().skip(played).collect(),
+        None => vec![prompt.to_owned()],
+    }
+}
+
 /// A list of prompts that is played to one line.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Playback {
     /// Identifies the playback within the call, so that the result of a step for a replaced one is
     /// ignored.
     pub(crate) number: u32,
-    /// The remaining prompts. The first is playing or about to.
+    /// The remaining prompts. The first is playing or about to. A long text is played in parts, and
+    /// has the number of those that are over.
     prompts: Vec<String>,
     /// When the current prompt ends, once it has started.
     #[serde(rename = "until")]
@@ -47,7 +56,18 @@ pub(crate) struct Playback {
 
 impl Playback {
     /// Creates the playback of prompts that the application has requested.
-    pub(crate) const fn of_prompts(number: u32, prompts: Vec<String>) -> Self {
+    pub(crate) fn of_prompts(number: u32, mut prompts: Vec<String>) -> Self {
+        for prompt in &mut prompts {
+            if let Some(speech) = Speech::parse(prompt)
+                && speech.parts().count() > 1
+            {
+                *prompt = speech.with_parts_played(0);
+            }
+        }
+        Self::of_whole_prompts(number, prompts)
+    }
+
+    const fn of_whole_prompts(number: u32, prompts: Vec<String>) -> Self {
         Self {
             number,
             prompts,
@@ -61,7 +81,7 @@ impl Playback {
     pub(crate) fn of_filler(number: u32, prompt: String) -> Self {
         Self {
             is_hold: true,
-            ..Self::of_prompts(number, vec![prompt])
+            ..Self::of_whole_prompts(number, vec![prompt])
         }
     }
 
@@ -76,8 +96,11 @@ impl Playback {
             return None;
         }
 
-        let prompt = self.prompts.first()?;
-        Some((self.number, prompt.clone()))
+        Some((self.number, self.current_part()?))
+    }
+
+    fn current_part(&self) -> Option<String> {
+        remaining_parts(self.prompts.first()?).into_iter().next()
     }
 
     /// Returns the audio prompt that has started on `line` and has not ended.
@@ -86,10 +109,9 @@ impl Playback {
             return None;
         }
 
-        let name = self.prompts.first()?;
         Some(PlayingPrompt {
             line,
-            name: name.clone(),
+            name: self.current_part()?,
             remaining_ms: self.ends_at?.checked_sub(now)?,
         })
     }
@@ -101,9 +123,9 @@ impl Playback {
 
     /// Returns the next few audio prompts after the current one.
     pub(crate) fn upcoming(&self) -> Vec<String> {
-        let rest = self.prompts.iter().skip(1);
-        let audio = rest.filter(|prompt| !prompt.starts_with(DTMF_PREFIX));
-        audio.take(UPCOMING_MAX).cloned().collect()
+        let parts = self.prompts.iter().flat_map(|name| remaining_parts(name));
+        let audio = parts.skip(1).filter(|name| !name.starts_with(DTMF_PREFIX));
+        audio.take(UPCOMING_MAX).collect()
     }
 
     /// Returns the position at which the prompt that is due starts.
@@ -161,8 +183,16 @@ impl Playback {
         false
     }
 
-    /// Advances to the next digit or prompt if the current one has ended. Returns true if it was
-    /// the last. The `hold` prompt starts again.
+    /// Returns the first prompt as it is after its current part, unless that is its last.
+    fn after_current_part(&self) -> Option<String> {
+        let prompt = self.prompts.first()?;
+        let played = Speech::parts_played(prompt)? + 1;
+        let speech = Speech::parse(prompt).filter(|speech| speech.parts().count() > played)?;
+        Some(speech.with_parts_played(played))
+    }
+
+    /// Advances to the next digit, part or prompt if the current one has ended. Returns true if it
+    /// was the last. The `hold` prompt starts again.
     pub(crate) fn on_timer(&mut self, now: Ms) -> bool {
         if !clear_if_due(&mut self.ends_at, now) {
             return false;
@@ -173,6 +203,7 @@ impl Playback {
             Some(digit) if self.prompts[0].len() > DTMF_PREFIX.len() + digit.len_utf8() => {
                 self.prompts[0].remove(DTMF_PREFIX.len());
             }
+            _ if let Some(rest) = self.after_current_part() => self.prompts[0] = rest,
             _ if self.prompts.len() > 1 => drop(self.prompts.remove(0)),
             _ if self.is_hold => self.played_ms = 0,
             _ => return true,

@@ -8,6 +8,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::commands::RecordingDelivery;
+use crate::common::is_default;
 
 /// The task that takes a [`TranscriptionJob`] and returns a [`TranscribedPart`], both in JSON.
 pub const TRANSCRIBE: &str = "media-transcribe";
@@ -50,6 +51,9 @@ pub struct SpeechOptions {
     pub is_renewed: bool,
     /// Whether a prompt is playing, whose echo must not count as speech.
     pub is_prompted: bool,
+    /// Whether a prompt has ended just before the `collect`, so that its echo may still arrive.
+    #[serde(skip_serializing_if = "is_default")]
+    pub follows_prompt: bool,
 }
 
 /// A recogniser's result.

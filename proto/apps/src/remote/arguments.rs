@@ -4,6 +4,7 @@
 //! no further check of those arguments. The error messages are sent to the application.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use callring_base::ids::CallId;
 use callring_sip::Uri;
@@ -13,6 +14,7 @@ use serde_json::Value;
 
 use crate::common::Ms;
 use crate::media::commands::{DTMF_PREFIX, SAY_PREFIX, SAY_TEXT_MAX, Tracks};
+use crate::media::conversation::ConversationOptions;
 use crate::media::ivr::DIGIT_PAUSE;
 use crate::media::speech::is_language;
 
@@ -28,6 +30,8 @@ pub(super) const DTMF_DIGITS: &str = "0123456789*#ABCD";
 pub(super) const BODY_MAX: usize = 4 * 1024;
 /// The maximum number of DTMF digits in one `digits` event or `dtmf` command.
 pub(super) const DIGITS_MAX: u8 = 64;
+/// The range of the pause that ends an utterance.
+const PAUSE_RANGE: RangeInclusive<Ms> = 200..=60_000;
 
 /// The name of a leg, a timer, a recording or a version.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
@@ -49,7 +53,7 @@ impl TryFrom<String> for Name {
 }
 
 /// A language tag, such as `en-US`.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(try_from = "String")]
 pub(super) struct Language(pub(super) String);
 
@@ -115,6 +119,9 @@ pub(super) struct Stream {
     /// A name makes the stream a *listener*: a listen-only stream that is independent of the leg's
     /// other streams.
     pub(super) name: Option<Name>,
+    /// Set by a `conversation` command.
+    #[serde(skip)]
+    pub(super) conversation: Option<Box<ConversationOptions>>,
 }
 
 impl Stream {
@@ -198,6 +205,17 @@ pub(super) fn check_prompt(prompt: &str) -> Result<(), String> {
     } else {
         Ok(())
     }
+}
+
+/// Checks the pause that ends an utterance.
+pub(super) fn check_pause(pause: Option<Seconds>) -> Result<(), String> {
+    let is_valid = pause.is_none_or(|pause| PAUSE_RANGE.contains(&pause.0));
+    ensure(is_valid, "pause_s: expected 0.2 to 60")
+}
+
+/// Returns the expected phrases as a recogniser gets them.
+pub(super) fn join_hints(hints: &[String]) -> String {
+    hints.join(", ").replace(char::is_control, " ")
 }
 
 /// Distinguishes an argument that is null from one that is absent.

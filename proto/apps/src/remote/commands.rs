@@ -18,10 +18,12 @@ use serde_json::{Map, Value};
 
 use super::arguments::{
     BODY_MAX, DIGITS_MAX, DTMF_DIGITS, Language, Name, ROUTE_PREFIX, Seconds, Stream, StringList,
-    check_prompt, ensure, is_uri, key,
+    check_pause, check_prompt, ensure, is_uri, join_hints, key,
 };
 use super::conference_command::ConferenceCommand;
+use super::conversation_command::ConversationCommand;
 use super::display_name::display_name;
+use super::machine_detection::Detect;
 use super::settings::TargetAuthor;
 use super::shared::SharedCommand;
 use crate::common::{Headers, Ms, is_among};
@@ -35,8 +37,6 @@ const COMMANDS_MAX: usize = 64;
 const DISPLAY_NAME_MAX: usize = 256;
 /// The range of a recording's silence limit.
 const SILENCE_RANGE: RangeInclusive<Ms> = 1_000..=60_000;
-/// The range of the pause that ends an utterance.
-const PAUSE_RANGE: RangeInclusive<Ms> = 200..=60_000;
 const EXPECTED_FROM: &str = r#"from: expected sip:USER@HOST or "NAME" <sip:USER@HOST>"#;
 
 /// The arguments of `dial`.
@@ -62,6 +62,7 @@ pub(super) struct Dial {
     pub(super) headers: Headers,
     pub(super) media: Option<MediaProfile>,
     pub(super) on_lost: Option<OnLost>,
+    pub(super) detect: Option<Box<Detect>>,
     /// Whether a `route:` target has matched a route for emergency calls.
     #[serde(skip)]
     pub(super) is_emergency: bool,
@@ -110,18 +111,14 @@ pub(super) struct Collect {
 impl Collect {
     /// Returns the hints as a recogniser gets them.
     pub(super) fn hints(&self) -> String {
-        let joined = self.hints.as_deref().unwrap_or_default().join(", ");
-        joined.replace(char::is_control, " ")
+        join_hints(self.hints.as_deref().unwrap_or_default())
     }
 
     fn check(&self) -> Result<(), String> {
         let is_max_valid = self.max.is_none_or(|max| (1..=DIGITS_MAX).contains(&max));
         ensure(is_max_valid, "max: expected 1 to 64")?;
 
-        let is_pause_valid = self
-            .pause_s
-            .is_none_or(|pause| PAUSE_RANGE.contains(&pause.0));
-        ensure(is_pause_valid, "pause_s: expected 0.2 to 60")?;
+        check_pause(self.pause_s)?;
         ensure(self.hints().len() <= HINTS_MAX, "hints: more than 2 KiB")?;
 
         let speech_arguments = [
@@ -249,6 +246,8 @@ pub(super) enum Verb {
         name: Option<Name>,
     },
     Stream(Stream),
+    /// [`Verb::normalize`] turns it into `Stream`.
+    Conversation(Box<ConversationCommand>),
     Conference(Box<ConferenceCommand>),
     Stop {
         #[serde(rename = "what")]
@@ -316,6 +315,8 @@ impl Dial {
         let message = "from_name: expected at most 256 bytes without control characters";
         ensure(is_name, message)?;
 
+        self.detect.as_deref().map_or(Ok(()), Detect::check)?;
+
         let is_joined = self.join.is_some();
         ensure(is_joined || self.keep.0.is_empty(), "keep requires join")?;
         ensure(
@@ -367,6 +368,10 @@ impl Verb {
 
     /// Replaces shorthands by what they stand for.
     fn normalize(mut self) -> Result<Self, String> {
+        if let Self::Conversation(command) = self {
+            return command.into_stream().map(Self::Stream);
+        }
+
         let prompts = match &mut self {
             Self::Say(texts) => texts
                 .0
@@ -634,6 +639,8 @@ pub(super) struct TwimlOutput {
     pub(super) warnings: Vec<String>,
     /// The `StreamSid` of the response's `stream` command.
     pub(super) stream_sid: Option<String>,
+    /// The fields of the `setup` message of the response's `conversation` command.
+    pub(super) conversation_setup: BTreeMap<String, String>,
     /// The name of a leg that is being dialled, and whose ringback and early media are played to
     /// its conference room.
     pub(super) early_media: Option<String>,

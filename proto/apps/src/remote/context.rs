@@ -435,8 +435,8 @@ impl EventContext<'_> {
     fn queue_signal(&mut self, signal_id: Option<&str>, body: &Value) {
         let entry = InboxEntry::Event(AppEvent::Signal { signal_id, body }.to_stored());
         let is_repeated = signal_id.is_some_and(|id| self.state.events.inbox.has_seen(id));
-        if !is_repeated && self.is_late_update(body) {
-            return self.call.reject_signal(SignalRejection::Forbidden);
+        if !is_repeated && let Some(rejection) = self.reject_update(body) {
+            return self.call.reject_signal(rejection);
         }
 
         let inbox = &mut self.state.events.inbox;

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Number, Value};
 
 use crate::common::Ms;
+use crate::media::detection::AnsweredBy;
 
 /// Identifies a party for the whole call. Its `PartyId` can change.
 pub(super) type PartyNumber = u32;
@@ -35,6 +36,12 @@ pub(super) enum AppEvent<'a> {
     Answered {
         status: u16,
         to: &'a str,
+    },
+    Detected {
+        answered_by: AnsweredBy,
+        ms: Ms,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        error: Option<&'a str>,
     },
     Redialled {
         to: &'a str,
@@ -84,6 +91,8 @@ pub(super) enum AppEvent<'a> {
         reason: &'a str,
         #[serde(skip_serializing_if = "Option::is_none")]
         error: Option<&'a str>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        handoff: Option<&'a str>,
     },
     #[serde(rename = "conference_joined")]
     ConferenceJoined {

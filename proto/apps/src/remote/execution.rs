@@ -18,8 +18,10 @@ use super::inbox::InboxEntry;
 use super::party::{Parties, Party, PartyId};
 use super::recording_pause::PauseAction;
 use super::speech_input::RepeatablePrompts;
+use super::stream_end_cause::StreamEnd;
 use super::task_payloads::{CallToCallSignal, RemoteSignal};
 use super::{conference, recognition, recording_pause, routed, streams};
+use crate::media::speech::NO_RECOGNISER;
 
 /// The maximum number of recordings that run at once.
 const RECORDINGS_MAX: usize = 8;
@@ -382,7 +384,12 @@ impl EventContext<'_> {
             (Verb::Stop { activity, name }, _) => self.stop(present, activity, name),
             (Verb::Stream(mut stream), Some(party_id)) => {
                 stream.connect_first = Some(awaits_bot);
+                let lacks_recogniser = stream.conversation.is_some() && !self.has_recogniser;
                 streams::start(&mut self.setup(), party_id, stream);
+                if lacks_recogniser {
+                    let end = StreamEnd::Failed(NO_RECOGNISER);
+                    self.legs().end_main_stream(party_id, end);
+                }
             }
             (Verb::Conference(command), Some(party_id)) => {
                 conference::enter(&mut self.setup(), party_id, *command);
@@ -394,7 +401,8 @@ impl EventContext<'_> {
                 legs.parties.unjoin(party_id);
                 legs.parties[party_id].is_held = true;
             }
-            (Verb::Hangup {} | Verb::Say(_) | Verb::Dtmf(_), _) | (_, None) => {}
+            (Verb::Hangup {} | Verb::Say(_) | Verb::Dtmf(_) | Verb::Conversation(_), _)
+            | (_, None) => {}
         }
     }
 

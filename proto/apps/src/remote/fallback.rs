@@ -85,6 +85,7 @@ impl State {
             || party.has_prompt()
             || party.is_hangup_pending
             || is_asked(party)
+            || party.detector.is_some()
             || leaves_message
             || !party.requests.is_empty()
     }

@@ -425,6 +425,7 @@ impl<'a> Legs<'a> {
         party.playing = None;
         party.sdp = Negotiation::default();
         party.dialing = None;
+        party.detector = None;
         party.early_answer = None;
         party.pending_referral = None;
         party.replaced_music = None;

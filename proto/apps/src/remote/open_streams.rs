@@ -15,20 +15,21 @@ use callring_app::Command;
 use callring_base::sort::DynSort as _;
 use serde::{Deserialize, Serialize};
 
-use super::conference;
+use super::hangup_guard::{HangupGuard, Verdict};
 use super::legs::Legs;
 use super::outbox::Outbox;
 use super::party::{Parties, Party, PartyId};
 use super::party_stream::{Membership, Slot};
-use super::recognition;
 use super::stream_end_cause::StreamEnd;
 use super::streams::number_of;
+use super::{conference, machine_detection, recognition};
 use crate::common::{Ms, is_default};
 use crate::media::commands::{
     Attachment, LineId, MediaStep, StepOptions, StepResult, StreamPhase, StreamReport,
     StreamRequest, StreamRole, StreamSignal, StreamSpec, StreamStatus,
 };
 use crate::media::conference::{ROOM_FULL, Ringing};
+use crate::media::conversation::ConversationOptions;
 use crate::media::line_session::{NextStep, step_without_result};
 
 /// A stream that a host has, or will have after the step in progress.
@@ -63,6 +64,8 @@ struct OpenStream {
     /// Whether the host was then notified that a prompt is playing.
     #[serde(default, skip_serializing_if = "is_default")]
     is_prompted: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    hangup_guard: HangupGuard,
 }
 
 /// A stream's step that is in progress. It is stored as a pair.
@@ -145,11 +148,11 @@ fn attachment(party: &Party, slot: Slot, lines: &BTreeSet<LineId>) -> Option<Att
         _ if !has_line || !party.is_up() => return None,
         Slot::Main => StreamRole::Main,
         Slot::RoomBot => StreamRole::RoomBot,
-        Slot::Listener(_) | Slot::Speech => StreamRole::Listener,
+        Slot::Listener(_) | Slot::Speech | Slot::Detector => StreamRole::Listener,
     };
 
     let mut attachment = Attachment::new(party.line, role);
-    attachment.sends_digits = slot == Slot::Main && party.stream(slot)?.passes_digits();
+    attachment.sends_digits = slot == Slot::Main && party.stream(slot)?.sends_digits();
     Some(attachment)
 }
 
@@ -194,6 +197,23 @@ fn add_numbers(spec: &mut StreamSpec, party: &Party) {
     }
 }
 
+/// Returns the options of a stream that is a conversation, with what its `setup` has of the party.
+fn conversation_options(party: &Party, slot: Slot) -> Option<Box<ConversationOptions>> {
+    let mut options = party.stream(slot)?.conversation.clone()?;
+    let direction = match party.cdr.incoming {
+        true => "inbound",
+        false => "outbound-api",
+    };
+    for (name, value) in [
+        ("from", number_of(&party.cdr.from)),
+        ("to", number_of(&party.cdr.to)),
+        ("direction", direction.to_owned()),
+    ] {
+        options.setup.entry(name.into()).or_insert(value);
+    }
+    Some(options)
+}
+
 impl OpenStreams {
     /// Schedules a step for each stream, after a takeover or a move to another engine.
     pub(super) fn invalidate(&mut self) {
@@ -210,6 +230,25 @@ impl OpenStreams {
         self.open
             .values()
             .any(|open| open.number == number && open.token != 0)
+    }
+
+    /// Decides on a request to hang up a party, which its bot may have sent because the stream's
+    /// host has failed.
+    pub(super) fn judge_hangup(&mut self, party: &Party, now: Ms) -> Verdict {
+        let number = party.two_way_stream().map(|stream| stream.number);
+        let Some(open) = self
+            .open
+            .values_mut()
+            .find(|open| Some(open.number) == number)
+        else {
+            return Verdict::Accept;
+        };
+
+        let was_asking = open.hangup_guard == HangupGuard::Asking;
+        let verdict = open.hangup_guard.on_request(now);
+        // A repeated request must not outdate the step that the first has caused.
+        open.is_current &= verdict != Verdict::Wait || was_asking;
+        verdict
     }
 
     /// Handles a host's signal. Returns false if it must be rejected, because the call does not use
@@ -353,7 +392,9 @@ impl OpenStreams {
 
         let mut spec = stream.spec.clone();
         let digits = std::mem::take(&mut stream.digits);
-        add_numbers(&mut spec, party);
+        if stream.conversation.is_none() {
+            add_numbers(&mut spec, party);
+        }
 
         let request = StreamRequest {
             spec,
@@ -386,6 +427,8 @@ impl OpenStreams {
             has_ended: parties[party_id].stream(slot)?.has_ended,
             participant: conference::participant(&parties[party_id], slot),
             attachment: open.attachment,
+            conversation: conversation_options(&parties[party_id], slot),
+            detection: machine_detection::options(parties[party_id].stream(slot)?, legs.now),
             ..StepOptions::default()
         })
     }
@@ -444,18 +487,37 @@ impl OpenStream {
         let Location { party_id, slot } = location;
         if let Some(stream) = legs.parties[party_id].stream_mut(slot) {
             stream.has_ended |= report.has_ended;
+            if let Some((options, progress)) = stream.conversation.as_mut().zip(report.conversation)
+            {
+                options.progress = progress;
+            }
         }
         if let Some(room_report) = report.room {
             conference::on_report(legs, uploads, party_id, slot, room_report);
         }
+        if slot == Slot::Main && legs.is_twiml {
+            self.update_hangup_guard(status, legs.now);
+        }
         self.token = status.token;
 
+        if slot == Slot::Detector {
+            return machine_detection::on_status(legs, party_id, &status.phase, report.detection);
+        }
         // The status of a stream that recognises speech concerns only its `collect`.
         let Some(collect) = self.collect else {
             return self.on_status(legs, party_id, slot, status);
         };
         if let Some(stage) = report.speech {
             recognition::on_status(legs, party_id, collect, &status.phase, stage);
+        }
+    }
+
+    fn update_hangup_guard(&mut self, status: &StreamStatus, now: Ms) {
+        if self.token != 0 && status.token != 0 && status.token != self.token {
+            self.hangup_guard = HangupGuard::Moved(now);
+        } else if self.is_current && status.phase != StreamPhase::Connecting {
+            // The status of a host that has not responded is `Connecting`.
+            self.hangup_guard.on_response(now);
         }
     }
 

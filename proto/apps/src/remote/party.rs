@@ -208,6 +208,8 @@ pub(crate) struct Party {
     pub(crate) room_bot: Option<Stream>,
     /// Its listen-only streams with a name, oldest first.
     pub(crate) listeners: Vec<Stream>,
+    /// The listen-only stream whose host detects a machine, until that has a result.
+    pub(crate) detector: Option<Box<Stream>>,
 
     // Requests and transfers
     /// Its `request` and `transfer` commands whose outcome has not been reported.
@@ -420,9 +422,15 @@ impl Party {
     /// connected. Each is given by its [`Slot`], and by the ID that it has in media requests.
     pub(super) fn slots(&self) -> impl Iterator<Item = (Slot, LineId)> {
         let listeners = (0..self.listeners.len()).map(Slot::Listener);
-        let slots = [Slot::RoomBot, Slot::Main, Slot::Ringing, Slot::Speech].into_iter();
+        let slots = [
+            Slot::RoomBot,
+            Slot::Main,
+            Slot::Ringing,
+            Slot::Speech,
+            Slot::Detector,
+        ];
 
-        slots.chain(listeners).filter_map(|slot| {
+        slots.into_iter().chain(listeners).filter_map(|slot| {
             let stream = self.stream(slot)?;
             let id = match slot {
                 Slot::Speech if !self.is_live() => return None,
@@ -442,6 +450,7 @@ impl Party {
             Slot::RoomBot => self.room_bot.as_ref(),
             Slot::Listener(position) => self.listeners.get(position),
             Slot::Speech => Some(&self.speech_listener.as_ref()?.stream),
+            Slot::Detector => self.detector.as_deref(),
         }
     }
 
@@ -451,6 +460,7 @@ impl Party {
             Slot::RoomBot => self.room_bot.as_mut(),
             Slot::Listener(position) => self.listeners.get_mut(position),
             Slot::Speech => Some(&mut self.speech_listener.as_mut()?.stream),
+            Slot::Detector => self.detector.as_deref_mut(),
         }
     }
 

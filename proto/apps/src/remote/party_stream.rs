@@ -1,17 +1,20 @@
 //! The streams that the application has requested for a party, and its membership of a room.
 //!
 //! A party can have several streams at once: one main stream, a bot that has followed it into a
-//! room, named *listeners* that only receive audio, and one for speech recognition. A [`Slot`]
-//! selects one of them. `open_streams` compares them with what their hosts have.
+//! room, named *listeners* that only receive audio, one for speech recognition and one for
+//! machine detection. A [`Slot`] selects one of them. `open_streams` compares them with what their
+//! hosts have.
 
 use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-use super::arguments::{self, DIGITS_MAX};
+use super::arguments::{self, DIGITS_MAX, StringList};
 use crate::common::{Ms, is_default};
-use crate::media::commands::{LineId, StreamSpec};
+use crate::media::commands::{LineId, StreamSpec, Tracks};
 use crate::media::conference::{Participant, RoomChange, RoomState};
+use crate::media::conversation::ConversationOptions;
+use crate::media::detection::DetectionOptions;
 
 /// The parameter that gives a bot the name of its leg.
 pub(super) const LEG_PARAMETER: &str = "callring_leg";
@@ -35,6 +38,8 @@ pub(super) enum Slot {
     Listener(usize),
     /// The listener of a `collect` that takes speech.
     Speech,
+    /// The listener that detects a machine.
+    Detector,
 }
 
 /// A stream that the application has requested for a party. It carries the party's audio to a bot,
@@ -66,6 +71,12 @@ pub(crate) struct Stream {
     /// The name of a listener.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) name: Option<String>,
+    /// Set if its host exchanges text with the bot.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) conversation: Option<Box<ConversationOptions>>,
+    /// Set if its host detects a machine.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) detection: Option<DetectionOptions>,
 }
 
 impl Stream {
@@ -89,6 +100,22 @@ impl Stream {
             room: None,
             id: None,
             name: command.name.map(|name| name.0),
+            conversation: command.conversation,
+            detection: None,
+        }
+    }
+
+    /// Creates a stream of what a leg's endpoint sends, which its host analyses itself. `label`
+    /// stands in place of a bot's URL.
+    pub(super) fn internal_listener(label: &str, number: u32, id: LineId, leg: &str) -> Self {
+        let command = arguments::Stream {
+            url: StringList(vec![label.to_owned()]),
+            listen: Some(Tracks::Inbound),
+            ..arguments::Stream::default()
+        };
+        Self {
+            id: Some(id),
+            ..Self::new(number, command, leg)
         }
     }
 
@@ -100,6 +127,7 @@ impl Stream {
     pub(super) fn is_to_bot(&self, command: &arguments::Stream) -> bool {
         let is_running = !self.is_connecting && !self.has_ended;
         let is_bot = self.is_two_way() && self.room.is_none() && command.listen.is_none();
+        let has_text = self.conversation.is_some() || command.conversation.is_some();
         let parameters = self
             .spec
             .parameters
@@ -108,6 +136,7 @@ impl Stream {
 
         is_running
             && is_bot
+            && !has_text
             && self.spec.urls == command.url.0
             && (command.parameters.is_empty() || parameters.eq(&command.parameters))
     }
@@ -123,6 +152,11 @@ impl Stream {
     /// Returns for how long it has run.
     pub(super) fn duration(&self, now: Ms) -> Ms {
         self.began.map_or(0, |began| now.saturating_sub(began))
+    }
+
+    /// Returns whether its host may send digits to its leg.
+    pub(super) fn sends_digits(&self) -> bool {
+        self.conversation.is_some() || self.passes_digits()
     }
 
     /// Returns whether its leg exchanges digits with a room.

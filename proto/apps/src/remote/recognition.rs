@@ -18,8 +18,12 @@ use super::party::PartyId;
 use super::setup::LegSetup;
 use super::speech_input::{Progress, RepeatablePrompts, SpeechInput, SpeechListener};
 use super::streams::NO_ENGINE;
+use crate::common::Ms;
 use crate::media::commands::StreamPhase;
 use crate::media::speech::{NO_RECOGNISER, SpeechStage};
+
+/// The echo of a prompt may arrive for this long after its end.
+const ECHO_DELAY_MAX: Ms = 1_000;
 
 /// Adds speech to the `collect` that the party has just started.
 pub(super) fn start(
@@ -39,7 +43,10 @@ pub(super) fn start(
     }
 
     let number = legs.numbers.next();
-    party.speech_input = Some(Box::new(SpeechInput::new(command, number)));
+    let mut input = SpeechInput::new(command, number);
+    let prompt_end = party.last_prompts.as_ref().and_then(|last| last.ended_at);
+    input.options.follows_prompt = prompt_end.is_some_and(|end| legs.now < end + ECHO_DELAY_MAX);
+    party.speech_input = Some(Box::new(input));
 
     // The listener of an earlier `collect` is reused.
     let listener = party.speech_listener.get_or_insert_with(|| {

@@ -28,7 +28,7 @@ use super::events::{AppEvent, LegCdr, truncate};
 use super::legs::Legs;
 use super::party::{FAILED, Party, PartyId, PartyStage};
 use super::redial::NextTarget;
-use super::{commands, redial, routed};
+use super::{commands, machine_detection, redial, routed};
 use crate::common::{Ms, check_limits, header_uri, uri_of};
 use crate::media::commands::LineId;
 use crate::media::line_session::LineSession;
@@ -193,6 +193,7 @@ impl LegSetup<'_> {
         }
 
         let name = dial.name.take();
+        let detect = dial.detect.take();
         let keep = std::mem::take(&mut dial.keep);
         let party_id = self.add(Party {
             stage: PartyStage::Dialing,
@@ -209,6 +210,9 @@ impl LegSetup<'_> {
             ..Party::default()
         });
 
+        if let Some(detect) = detect {
+            machine_detection::start(self, party_id, &detect);
+        }
         if let Some(partner) = self.legs.parties.partner_of(party_id) {
             self.legs.parties.set_kept(party_id, partner, &keep.0);
         } else if has_join && partner.is_none() {
@@ -566,6 +570,7 @@ impl LegSetup<'_> {
         if !legs.parties[party_id].is_successor {
             legs.queue_event(party_id, &event);
         }
+        machine_detection::on_answered(legs, party_id);
         legs.on_referral_answered(party_id);
         log_joined_call(&mut legs.call);
 

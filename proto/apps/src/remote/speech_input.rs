@@ -10,14 +10,14 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::arguments::{self, StringList};
 use super::commands::Collect;
 use super::party_stream::Stream;
 use crate::common::Ms;
-use crate::media::commands::{BEEP, DTMF_PREFIX, LineId, Tracks};
+use crate::media::commands::{BEEP, DTMF_PREFIX, LineId};
 use crate::media::speech::{SpeechOptions, Transcript};
 
-const PAUSE_DEFAULT: Ms = 800;
+/// The pause that ends an utterance, unless a command has another.
+pub(super) const PAUSE_DEFAULT: Ms = 800;
 /// Stands in place of a bot's URL in a stream to the recogniser.
 const RECOGNISER_URL: &str = "speech:";
 /// For how long a listener waits for the next `collect`.
@@ -67,17 +67,8 @@ pub(crate) struct SpeechListener {
 
 impl SpeechListener {
     pub(super) fn new(leg: &str, number: u32, id: LineId) -> Self {
-        let command = arguments::Stream {
-            url: StringList(vec![RECOGNISER_URL.to_owned()]),
-            listen: Some(Tracks::Inbound),
-            ..arguments::Stream::default()
-        };
-        let stream = Stream {
-            id: Some(id),
-            ..Stream::new(number, command, leg)
-        };
         Self {
-            stream,
+            stream: Stream::internal_listener(RECOGNISER_URL, number, id, leg),
             idle_until: None,
         }
     }

@@ -15,6 +15,7 @@ use super::commands::{AppState, Command, Verb, check_keep};
 use super::delivery::{EventQueue, InFlightEvent};
 use super::events::Cdr;
 use super::final_update::FinalUpdate;
+use super::machine_detection;
 use super::open_streams::OpenStreams;
 use super::outbox::Outbox;
 use super::party::{Counter, Parties, Party, PartyStage};
@@ -251,9 +252,15 @@ impl State {
     /// Restarts the speech input of each `collect` for a new owner. The stream to the recogniser is
     /// replaced after a partition has healed. It is also replaced if the record has no token (the
     /// host's identifier) for the stream, because the previous owner may have opened it all the
-    /// same.
+    /// same. The stream of a machine detection is replaced likewise.
     pub(super) fn restart_speech(&mut self, change: OwnerChange) {
         for party in self.parties.iter_mut() {
+            let detector = party.detector.as_ref();
+            let has_token = detector.is_some_and(|stream| self.streams.has_token(stream.number));
+            if change == OwnerChange::Heal || !has_token {
+                machine_detection::renew(party, &mut self.numbers);
+            }
+
             let Some(listener) = &party.speech_listener else {
                 continue;
             };

@@ -8,6 +8,7 @@ use callring_app::Command;
 use super::events::AppEvent;
 use super::final_update::FinalUpdate;
 use super::legs::Legs;
+use super::machine_detection;
 use super::party::PartyId;
 use super::party_stream::{Membership, Slot, Stream};
 use super::stream_end_cause::StreamEnd;
@@ -36,6 +37,9 @@ impl Legs<'_> {
             Slot::Speech => {
                 let reason = end.error().unwrap_or(end.as_str());
                 self.parties[party_id].continue_without_speech(reason);
+            }
+            Slot::Detector => {
+                machine_detection::fail(self, party_id, end.error().unwrap_or(end.as_str()));
             }
             Slot::Ringing if end == StreamEnd::RoomEnded => {
                 self.end_main_stream(party_id, end);
@@ -117,6 +121,7 @@ impl Legs<'_> {
             ms,
             reason: end.as_str(),
             error: end.error(),
+            handoff: None,
         };
         self.queue_event(party_id, &event);
         true
@@ -139,6 +144,8 @@ impl Legs<'_> {
                 ms,
                 reason,
                 error,
+                handoff: (stream.conversation.as_ref())
+                    .and_then(|options| options.progress.handoff.as_deref()),
             },
         };
         self.queue_event(party_id, &event);

@@ -48,6 +48,9 @@ pub const SEND_CALLBACK: &str = "app-callback";
 /// The parameter of a TwiML application's stream that has its `StreamSid`. The bot does not get it.
 #[doc(hidden)]
 pub const STREAM_SID_PARAMETER: &str = "callring_stream_sid";
+/// The parameter of a connection to a bot that replaces a lost one.
+#[doc(hidden)]
+pub const RESUMED_PARAMETER: &str = "callring_resumed";
 
 /// One event to deliver to an application.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

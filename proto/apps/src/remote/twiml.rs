@@ -8,13 +8,14 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use callring_app::{Callee, Command as CoreCommand, Source, Task};
+use callring_app::{Callee, Command as CoreCommand, SignalRejection, Source, Task};
 use serde_json::Value;
 
 use super::callbacks::{CallbackQueue, Dropped};
 use super::commands::{Command, Dial, Transfer, TwimlOutput, Verb};
 use super::context::EventContext;
 use super::delivery::start_delivery;
+use super::hangup_guard::Verdict;
 use super::legs::APP_FAILED;
 use super::party::PartyId;
 use super::passwords::hide_passwords;
@@ -85,6 +86,11 @@ impl EventContext<'_> {
                         .parameters
                         .insert(STREAM_SID_PARAMETER.to_owned(), sid.clone());
                 }
+                Verb::Stream(stream) => {
+                    if let Some(options) = &mut stream.conversation {
+                        options.setup.clone_from(&output.conversation_setup);
+                    }
+                }
                 Verb::Dial(Dial { author, .. }) | Verb::Transfer(Transfer { author, .. })
                     if output.has_client_targets =>
                 {
@@ -145,18 +151,33 @@ impl EventContext<'_> {
         }
     }
 
-    /// Returns whether this signal is an update of a leg that has ended or is being hung up.
-    pub(super) fn is_late_update(&self, body: &Value) -> bool {
-        if !self.is_twiml {
-            return false;
-        }
-        let Some(leg) = body["twilio"]["leg"].as_str() else {
-            return false;
-        };
+    /// Returns why this signal is rejected, if it is an update of a leg that has ended or is being
+    /// hung up, or a hang-up that the leg's bot may have sent by mistake.
+    pub(super) fn reject_update(&mut self, body: &Value) -> Option<SignalRejection> {
+        let update = &body["twilio"];
+        let leg = update["leg"].as_str().filter(|_| self.is_twiml)?;
 
-        let parties = &self.state.parties;
+        let State {
+            parties, streams, ..
+        } = &mut self.state;
         let party = parties.by_name(leg).map(|party_id| &parties[party_id]);
-        party.is_none_or(|party| !party.is_live() || party.is_hangup_pending)
+        let Some(party) = party.filter(|party| party.is_live() && !party.is_hangup_pending) else {
+            return Some(SignalRejection::Forbidden);
+        };
+        if update["is_guarded"] != true {
+            return None;
+        }
+
+        match streams.judge_hangup(party, self.now) {
+            Verdict::Accept => None,
+            Verdict::Wait => Some(SignalRejection::Full),
+            Verdict::Refuse => {
+                let reason = "the leg's stream has just lost its node, and is resumed";
+                self.legs()
+                    .warn(reason, "a hang-up through the REST API is refused");
+                Some(SignalRejection::Forbidden)
+            }
+        }
     }
 
     /// Delivers the current event to the interpreter again if the update in this queued signal

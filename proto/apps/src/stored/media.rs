@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 
-use callring_base::extension::{ExtensionError, Extensions, Suffix};
+use callring_base::extension::{ExtensionError, Extensions, Suffix, Tag};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 
@@ -33,6 +33,13 @@ impl<'de, T: DeserializeOwned> Deserialize<'de> for Json<T> {
     }
 }
 
+fn get_json<T: DeserializeOwned>(
+    fields: &Extensions,
+    tag: Tag,
+) -> Result<Option<T>, ExtensionError> {
+    Ok(get::<Option<Json<T>>>(fields, tag)?.map(|Json(value)| value))
+}
+
 impl MediaRequest {
     pub(crate) fn encode(&self, options: &StepOptions) -> Vec<u8> {
         let mut fields = Extensions::default();
@@ -48,6 +55,8 @@ impl MediaRequest {
         set(&mut fields, 10, &options.speech.clone().map(Json));
         set(&mut fields, 11, &options.recordings);
         set(&mut fields, 12, &options.stays_audible);
+        set(&mut fields, 13, &options.conversation.clone().map(Json));
+        set(&mut fields, 14, &options.detection.map(Json));
         encode(self, &fields)
     }
 
@@ -63,13 +72,15 @@ impl MediaRequest {
             offset_ms: get(&fields, 3)?,
             line: get(&fields, 4)?,
             has_ended: get(&fields, 5)?,
-            participant: get::<Option<Json<_>>>(&fields, 6)?.map(|Json(participant)| participant),
+            participant: get_json(&fields, 6)?,
             playing: get(&fields, 7)?,
             attachment: get(&fields, 8)?,
             is_recorded: get(&fields, 9)?,
-            speech: get::<Option<Json<_>>>(&fields, 10)?.map(|Json(speech)| speech),
+            speech: get_json(&fields, 10)?,
             recordings: get(&fields, 11)?,
             stays_audible: get(&fields, 12)?,
+            conversation: get_json(&fields, 13)?,
+            detection: get_json(&fields, 14)?,
         };
         Ok((request, options))
     }
@@ -86,6 +97,8 @@ impl MediaResponse {
         set(&mut fields, 3, &report.room.map(Json));
         set(&mut fields, 4, &report.speech.map(Json));
         set(&mut fields, 5, &report.spool_place);
+        set(&mut fields, 6, &report.conversation.map(Json));
+        set(&mut fields, 7, &report.detection.map(Json));
         encode(self, &fields)
     }
 
@@ -98,9 +111,11 @@ impl MediaResponse {
         let report = StreamReport {
             has_ended: get(&fields, 1)?,
             rtp_timeouts: get(&fields, 2)?,
-            room: get::<Option<Json<_>>>(&fields, 3)?.map(|Json(room)| room),
-            speech: get::<Option<Json<_>>>(&fields, 4)?.map(|Json(speech)| speech),
+            room: get_json(&fields, 3)?,
+            speech: get_json(&fields, 4)?,
             spool_place: get(&fields, 5)?,
+            conversation: get_json(&fields, 6)?,
+            detection: get_json(&fields, 7)?,
         };
         Ok((response, report))
     }

@@ -37,6 +37,7 @@ mod twiml_rights;
 mod twiml_sequences;
 mod twiml_verbs;
 mod validator;
+mod voice_agents;
 
 use callring_apps::remote::Settings;
 use callring_apps::remote::task_payloads::{CallToCallSignal, DeliveryOutcome, SEND_SIGNAL};

@@ -3,26 +3,54 @@
 use std::f64::consts::TAU;
 
 use callring_stream::g711::{from_ulaw, to_ulaw};
-use callring_stream::{Endpointer, Turn, Upsampler};
+use callring_stream::{Endpointer, Turn, Upsampler, speech_only};
 
 const PAUSE_MS: u64 = 600;
 /// The peak of white noise at -30 dBFS.
 const LOUD_NOISE: i32 = 1_800;
 
-fn word() -> Vec<i16> {
+pub(super) fn word() -> Vec<i16> {
     include_bytes!("sales.ulaw").map(from_ulaw).into()
 }
 
-fn silence(ms: usize) -> Vec<i16> {
+pub(super) fn silence(ms: usize) -> Vec<i16> {
     vec![0; ms * 8]
 }
 
-fn tones(pair: [f64; 2], count: usize, rate: f64) -> Vec<i16> {
+pub(super) fn tones(pair: [f64; 2], count: usize, rate: f64) -> Vec<i16> {
     let sample = |at| pair.map(|hz| (TAU * hz * at as f64 / rate).sin() * 5_000.0);
     (0..count)
         .map(sample)
         .map(|[low, high]| (low + high) as i16)
         .collect()
+}
+
+/// Returns white noise at -25 dBFS.
+pub(super) fn hiss(ms: usize) -> Vec<i16> {
+    let next = |seed: &u32| Some(seed.wrapping_mul(1_664_525).wrapping_add(1_013_904_223));
+    let seeds = std::iter::successors(Some(7), next).take(ms * 8);
+    seeds.map(|seed| (seed >> 16) as i16 / 10).collect()
+}
+
+/// Returns a fading burst of noise with the resonances of a throat.
+fn cough() -> Vec<i16> {
+    let mut states = [[0.0; 2]; 3];
+    let resonate = |(at, sample): (usize, i16)| {
+        let mut sum = 0.0;
+        for (hz, [last, before]) in [500.0, 1_400.0, 2_400.0].into_iter().zip(&mut states) {
+            let next = f64::from(sample) + 1.8 * (TAU * hz / 8e3).cos() * *last - 0.81 * *before;
+            *before = std::mem::replace(last, next);
+            sum += next;
+        }
+        (sum * (at as f64 / -1_200.0).exp()) as i16
+    };
+    hiss(400).into_iter().enumerate().map(resonate).collect()
+}
+
+pub(super) fn packet(slot: u16, frame: impl Iterator<Item = i16>) -> Vec<u8> {
+    let header = [0x8000_0000 | u32::from(slot), u32::from(slot) * 160, 0].map(u32::to_be_bytes);
+    let header = header.into_iter().flatten();
+    header.chain(frame.map(to_ulaw)).collect()
 }
 
 struct Line {
@@ -52,22 +80,15 @@ impl Line {
         self.slot += 1;
         let now = u64::from(self.slot) * 20;
         if let Some(frame) = frame {
-            let timestamp = (u32::from(self.slot) * 160).to_be_bytes();
-            let mut packet = [
-                &[0x80, 0][..],
-                &self.slot.to_be_bytes(),
-                &timestamp,
-                &[0; 4],
-            ]
-            .concat();
-            packet.extend(frame.iter().map(|sample| {
+            let noisy = frame.iter().map(|sample| {
                 self.seed = self
                     .seed
                     .wrapping_mul(1_664_525)
                     .wrapping_add(1_013_904_223);
                 let noise = (self.seed as i32 >> 16) * self.noise / 32_768;
-                to_ulaw(sample.saturating_add(noise as i16))
-            }));
+                sample.saturating_add(noise as i16)
+            });
+            let packet = packet(self.slot, noisy);
             self.endpointer.on_packet(&packet, 96, now);
         }
         self.endpointer.on_tick(now);
@@ -194,4 +215,51 @@ fn upsampled_audio_is_the_same_sound() {
     for (actual, expected) in wide.skip(16).zip(tones(pair, 800, 16e3)).skip(16) {
         assert!(actual.abs_diff(expected) < 50, "{actual} {expected}");
     }
+}
+
+#[test]
+fn late_echo_of_a_prompt_is_no_utterance_but_the_answer_after_it_is() {
+    let prompt = [word(), silence(100)].concat().repeat(6);
+    let echo = Vec::from_iter(prompt.iter().map(|sample| sample / 10));
+    for delay_ms in [200, 600, 1_000] {
+        let mut line = Line::new(0);
+        let late = [silence(delay_ms), echo.clone()].concat();
+        let (during, after) = late.split_at(prompt.len() / 160 * 160);
+        line.endpointer.set_prompted(true);
+        line.send(during);
+        line.endpointer.set_prompted(false);
+
+        assert!(line.send(&[after, &silence(1_000)].concat()).is_empty());
+        assert_eq!(line.send(&[word(), silence(1_000)].concat()).len(), 1);
+    }
+}
+
+#[test]
+fn cough_is_no_utterance() {
+    let audio = [
+        silence(1_000),
+        cough(),
+        silence(200),
+        cough(),
+        silence(1_500),
+    ]
+    .concat();
+    assert!(Line::new(0).send(&audio).is_empty());
+}
+
+#[test]
+fn recording_keeps_only_its_speech() {
+    for without_speech in [
+        silence(9_000),
+        hiss(9_000),
+        cough(),
+        tones([425.0; 2], 9_000, 8e3),
+    ] {
+        assert!(speech_only(&without_speech).is_empty());
+    }
+
+    let word = word();
+    let kept = speech_only(&[silence(20_000), word.clone(), silence(20_000)].concat());
+    assert!(kept.windows(word.len()).any(|part| part == word));
+    assert!(kept.len() < 4 * 8_000);
 }

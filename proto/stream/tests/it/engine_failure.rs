@@ -36,9 +36,9 @@ fn unconfirmed_audio_is_sent_again_before_its_mark() {
     alive(&mut test, 21);
     dead(&mut test, 40);
 
-    test.session.rewind();
-    test.session.rewind();
-    test.session.set_suspended(true);
+    test.session.output.rewind();
+    test.session.output.rewind();
+    test.session.output.set_suspended(true);
     assert!(test.session.on_packet(ENGINE, b"not RTP", test.now));
     assert_eq!(test.ticks(200), []);
 
@@ -70,7 +70,7 @@ fn rewind_stops_at_a_returned_mark() {
     dead(&mut test, 11);
     assert_eq!(marks(&mut test), ["a"]);
 
-    test.session.rewind();
+    test.session.output.rewind();
     assert_eq!(dead(&mut test, 20), Vec::from_iter(5..10));
 }
 
@@ -82,9 +82,9 @@ fn clear_returns_held_marks_and_leaves_nothing_to_rewind() {
     alive(&mut test, 1);
     dead(&mut test, 20);
 
-    test.session.set_suspended(true);
+    test.session.output.set_suspended(true);
     test.send(&json!({"event": "clear"}));
-    test.session.rewind();
+    test.session.output.rewind();
     dead(&mut test, 1);
     assert_eq!(marks(&mut test), ["a"]);
     assert_eq!(test.session.queued_bytes(), 0);
@@ -97,7 +97,7 @@ fn rewind_covers_only_the_last_3_s() {
         play(&mut test, 0..200);
         dead(&mut test, slots);
 
-        test.session.rewind();
+        test.session.output.rewind();
         let repeated = dead(&mut test, 200);
         assert!(repeated.len().abs_diff(200 - first) <= 3, "{repeated:?}");
     }
@@ -115,7 +115,7 @@ fn rewound_audio_is_not_dropped_as_background() {
         dead(&mut test, 1);
     }
 
-    test.session.rewind();
+    test.session.output.rewind();
     let mut sent = Vec::new();
     for _ in 0..60 {
         test.play(&[3; 160]);
@@ -128,10 +128,10 @@ fn rewound_audio_is_not_dropped_as_background() {
 #[test]
 fn suspension_can_be_ended_without_a_packet() {
     let mut test = Fixture::new();
-    test.session.set_suspended(true);
+    test.session.output.set_suspended(true);
     play(&mut test, 0..2);
     assert_eq!(test.ticks(10), []);
 
-    test.session.set_suspended(false);
+    test.session.output.set_suspended(false);
     assert_eq!(dead(&mut test, 10), [0, 1]);
 }

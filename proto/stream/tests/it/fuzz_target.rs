@@ -29,8 +29,8 @@ pub(crate) fn run(data: &[u8]) {
     for (line, slot) in data.split(|byte| *byte == b'\n').zip(0..) {
         match line {
             b"hold" | b"resume" => session.set_route(route(line == b"hold")),
-            b"rewind" => session.rewind(),
-            b"suspend" => session.set_suspended(true),
+            b"rewind" => session.output.rewind(),
+            b"suspend" => session.output.set_suspended(true),
             _ => {}
         }
 
@@ -41,7 +41,7 @@ pub(crate) fn run(data: &[u8]) {
             Err(_) => assert!(session.on_packet(engine, line, now)),
         }
         session.on_tick(now);
-        while session.poll_packet(now).is_some() {
+        while session.output.poll_audio(now).is_some() {
             packets += 1;
             assert!(packets <= slot + 1, "audio is faster than real time");
         }

@@ -4,6 +4,7 @@ mod catch_up;
 mod endpointer;
 mod engine_failure;
 mod fuzz_target;
+mod machine_detector;
 mod mixer;
 mod network;
 mod sound;
@@ -78,7 +79,7 @@ impl Fixture {
         let mut sent = Vec::new();
         for _ in 0..count {
             self.session.on_tick(self.now);
-            while let Some((_, packet)) = self.session.poll_packet(self.now) {
+            while let Some((_, packet)) = self.session.output.poll_audio(self.now) {
                 let timestamp = u32::from_be_bytes(packet[4..8].try_into().unwrap());
                 sent.push((timestamp / 160, packet[12]));
             }
@@ -109,7 +110,7 @@ fn audio_is_paced_and_a_mark_returns_after_it() {
     }
     assert_eq!([test.ticks(1), test.ticks(1)], [[(0, 1)], [(1, 2)]]);
     assert_eq!(test.ticks(5), [(5, SILENCE), (6, SILENCE)]);
-    assert!(test.received("mark", "name").is_empty() && test.session.is_playing());
+    assert!(test.received("mark", "name").is_empty() && test.session.output.is_playing());
     test.ticks(1);
     assert_eq!(test.received("mark", "name"), ["\"a\""]);
 }
@@ -134,7 +135,7 @@ fn incomplete_frame_is_played() {
     let mut test = Fixture::new();
     test.send(&media(&[1; 10]));
     assert_eq!(test.ticks(10)[0], (0, 1));
-    assert!(!test.session.is_playing());
+    assert!(!test.session.output.is_playing());
 }
 
 #[test]

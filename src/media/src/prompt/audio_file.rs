@@ -71,6 +71,13 @@ impl AudioFile {
         (self.bytes.len() as u32).div_ceil(RATE / 1_000)
     }
 
+    pub(crate) fn into_pcmu(self) -> Bytes {
+        match self.format {
+            wav::PCMA => self.samples().into_iter().map(pcm::to_ulaw).collect(),
+            _ => self.bytes,
+        }
+    }
+
     pub(super) fn samples(&self) -> Vec<i16> {
         let decode = match self.format {
             wav::PCMA => pcm::from_alaw,

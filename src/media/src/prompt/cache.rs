@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use callring_apps::media_commands::SAY_PREFIX;
+use callring_apps::media_commands::{SAY_PREFIX, Speech};
 use callring_proto::base::ids::CallId;
 use callring_runtime::util::{locked, spawn_blocking};
 use callring_webhooks::RemoteApp;
@@ -23,7 +23,7 @@ use tokio::sync::{OnceCell, Semaphore, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use super::audio_file::AudioFile;
-use super::source::{RequestLimits, Source, display_name, load, load_file};
+use super::source::{RequestLimits, Source, display_name, load, load_conversation_part, load_file};
 
 /// The limits of the cache. The least recently used entries are evicted first.
 const BYTES_MAX: usize = 128 << 20;
@@ -311,7 +311,7 @@ impl PromptCache {
     }
 
     /// Like `load`, for a prompt that is played at once. It removes the call's per-call entry.
-    pub(super) async fn load_for_playing(
+    pub(crate) async fn load_for_playing(
         &self,
         app: &RemoteApp,
         call: CallId,
@@ -324,15 +324,36 @@ impl PromptCache {
         Ok(prompt.audio)
     }
 
-    /// Like `load_for_playing`, and decodes the prompt.
+    /// Returns the audio of a spoken prompt that no other call will play, and keeps no copy.
+    pub(crate) async fn synthesise_once(
+        &self,
+        app: &RemoteApp,
+        name: &str,
+    ) -> Result<AudioFile, String> {
+        let file = load_conversation_part(&app.config, &app.outlet, &self.requests, name).await?;
+        let converted = convert_in_background(file, None).await;
+        let describe = |error| format!("{}: {error}", display_name(&app.config, name));
+        Ok(converted.map_err(describe)?.audio)
+    }
+
+    /// Like `load_for_playing`, and decodes the prompt. A long text is synthesised in parts.
     pub(crate) async fn samples(
         &self,
         app: &RemoteApp,
         call: CallId,
         name: &str,
     ) -> Result<Vec<i16>, String> {
-        let audio = self.load_for_playing(app, call, name).await?;
-        callring_runtime::util::blocking(move || Ok::<_, String>(audio.samples())).await
+        let names = match Speech::parse(name) {
+            Some(speech) => speech.parts().collect(),
+            None => vec![name.to_owned()],
+        };
+        let mut parts = Vec::new();
+        for name in names {
+            parts.push(self.load_for_playing(app, call, &name).await?);
+        }
+
+        let decode = move || Ok::<_, String>(parts.iter().flat_map(AudioFile::samples).collect());
+        callring_runtime::util::blocking(decode).await
     }
 
     /// Returns a prompt if it is loaded and has not expired.

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use callring_apps::media_commands::{PromptLoad, StepOptions};
+use callring_apps::media_commands::{PromptLoad, SAY_PREFIX, StepOptions};
 use callring_proto::app::{BoxError, TaskRun};
 use callring_proto::base::ids::CallId;
 use callring_runtime::util::spawn;
@@ -36,6 +36,19 @@ fn start_loads<'a>(
         spawn(async move { drop(sender.send((index, cache.load(&app, call, &name).await))) });
     }
     results
+}
+
+/// Loads spoken prompts one after the other. A speech server that has several requests delays the
+/// first, for which the caller waits.
+fn start_syntheses(cache: Arc<PromptCache>, app: Arc<RemoteApp>, call: CallId, names: Vec<String>) {
+    spawn(async move {
+        for name in names {
+            // The call meets the error when it plays this prompt, and then plays no later one.
+            if cache.load(&app, call, &name).await.is_err() {
+                break;
+            }
+        }
+    });
 }
 
 /// Returns a prompt when it is loaded.
@@ -86,7 +99,14 @@ pub(crate) async fn for_step(
     }
 
     let missing = upcoming.filter(|next| cache.get_if_loaded(app, call, next).is_none());
-    start_loads(cache, app, call, missing);
+    let is_spoken = |name: &&str| name.starts_with(SAY_PREFIX);
+    let (spoken, files): (Vec<_>, Vec<_>) = missing.partition(is_spoken);
+    start_loads(cache, app, call, files.into_iter());
+    if !spoken.is_empty() {
+        let current = Some(name).filter(|name| is_spoken(name) && prompt.is_none());
+        let names = current.into_iter().chain(spoken).map(str::to_owned);
+        start_syntheses(cache.clone(), app.clone(), call, names.collect());
+    }
 
     Ok(match prompt {
         Some(prompt) => StepPrompt::Ready(prompt.audio),

@@ -27,6 +27,13 @@ const REQUEST_LIMITS: BulkheadLimits = BulkheadLimits {
     waiting: 512,
     hangs_after: Duration::from_secs(5),
 };
+/// The limits on the requests for the parts of one application's conversations. Each call has up to
+/// two open, and their audio is short.
+const CONVERSATION_LIMITS: BulkheadLimits = BulkheadLimits {
+    running: 256,
+    ..REQUEST_LIMITS
+};
+const CONVERSATION_PART_MAX: usize = 4 << 20;
 const REDIRECTS_MAX: usize = 10;
 const SILENCE_PREFIX: &str = "tone:silence:";
 
@@ -81,17 +88,23 @@ fn parse_url(app: &RemoteConfig, name: &str) -> Result<(Url, Option<String>), &'
 
 /// Limits the concurrent requests separately for each application and server, so that a server that
 /// hangs delays only its own prompts.
-pub(super) struct RequestLimits(Bulkheads);
+pub(super) struct RequestLimits {
+    prompts: Bulkheads,
+    conversations: Bulkheads,
+}
 
 impl Default for RequestLimits {
     fn default() -> Self {
-        Self(Bulkheads::new(REQUEST_LIMITS))
+        Self {
+            prompts: Bulkheads::new(REQUEST_LIMITS),
+            conversations: Bulkheads::new(CONVERSATION_LIMITS),
+        }
     }
 }
 
 impl RequestLimits {
     fn of(&self, app: &RemoteConfig, server: &str) -> Bulkhead {
-        self.0.of(&format!("{} {server}", app.settings.name))
+        self.prompts.of(&format!("{} {server}", app.settings.name))
     }
 }
 
@@ -130,7 +143,31 @@ pub(super) async fn load(
         }
     };
 
-    let error = match timeout(LOAD_TIMEOUT, fetched).await {
+    within_time_limit(app, name, fetched).await
+}
+
+/// Like [`load`], for a spoken prompt that is a part of a conversation.
+pub(super) async fn load_conversation_part(
+    app: &RemoteConfig,
+    client: &WebhookClient,
+    limits: &RequestLimits,
+    name: &str,
+) -> Result<Bytes, String> {
+    let text = Speech::parse(name).expect("only speech is loaded once");
+    let retries = Retries::within(LOAD_TIMEOUT);
+    let audio = synthesise(app, client, text, CONVERSATION_PART_MAX, retries);
+    let server = limits.conversations.of(app.settings.name);
+    let fetched = async { server.run(Box::pin(audio)).await.map_err(HttpError::from)? };
+    within_time_limit(app, name, fetched).await
+}
+
+/// Limits the time of a prompt's load, and begins an error with the prompt's [`display_name`].
+async fn within_time_limit<T>(
+    app: &RemoteConfig,
+    name: &str,
+    load: impl Future<Output = Result<T, BoxError>>,
+) -> Result<T, String> {
+    let error = match timeout(LOAD_TIMEOUT, load).await {
         Ok(Ok(file)) => return Ok(file),
         Ok(Err(error)) => error.to_string(),
         Err(_) => format!("not loaded within {} s", LOAD_TIMEOUT.as_secs()),

@@ -448,10 +448,19 @@ impl StreamHandle {
         let call = new.call;
         let token = new.token;
         let began = Instant::now();
+        let view = node.view();
+        let mut hosts = candidates(&view, call, previous_host);
+        // Release 0.1 would ignore these options, and send the audio to a bot.
+        if new.conversation.is_some() || new.detection.is_some() {
+            hosts.retain(|host| {
+                view.node(*host)
+                    .is_some_and(|member| !member.meta.is_release_0_1())
+            });
+        }
         let open = HostRequest::Open(new, engine);
         let mut error = "no member responds".to_owned();
 
-        for host in candidates(&node.view(), call, previous_host) {
+        for host in hosts {
             match request(streams, host, &open).await {
                 Some(HostReply::Address(address)) => {
                     app.errors.succeeded(&hosting_service(app), began);

@@ -14,6 +14,8 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, Weak};
 
 use callring_apps::conference::{Participant, StepVersion};
+use callring_apps::conversation::ConversationOptions;
+use callring_apps::detection::DetectionOptions;
 use callring_apps::media_commands::{
     LineId, Release, StreamPhase, StreamReport, StreamSpec, StreamStatus, Tracks,
 };
@@ -21,7 +23,8 @@ use callring_apps::speech::{NO_RECOGNISER, SpeechOptions, SpeechStage};
 use callring_proto::base::ids::CallId;
 use callring_runtime::node::Node;
 use callring_runtime::util::{HandleExt as _, locked};
-use callring_stream::Route;
+use callring_stream::{Route, Session};
+use callring_webhooks::speech::synthesis::NO_SYNTHESISER;
 use callring_webhooks::{BotUrl, RemoteApp};
 use futures_util::FutureExt as _;
 use serde::{Deserialize, Serialize};
@@ -29,6 +32,9 @@ use serde::{Deserialize, Serialize};
 use super::Streams;
 use super::attachment::has_detached;
 use super::connect::Bots;
+use super::conversation::Conversation;
+use super::detection;
+use super::protocol::BotProtocol;
 use super::recognition::RecognitionTask;
 use super::recorder::{RecorderStatus, RecorderUpdate};
 use super::reporter::Reporter;
@@ -57,6 +63,29 @@ pub(crate) struct NewStream {
     /// bot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) speech: Option<SpeechOptions>,
+    /// Set if the host exchanges text with the bot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) conversation: Option<Box<ConversationOptions>>,
+    /// Set if the host detects a machine, in place of connecting to a bot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) detection: Option<DetectionOptions>,
+}
+
+impl NewStream {
+    /// Returns the URLs of its bots, or why the application cannot have this stream.
+    fn urls(&self, app: &RemoteApp) -> Result<Vec<BotUrl>, String> {
+        let config = &app.config;
+        let is_conversation = self.conversation.is_some();
+        if (is_conversation || self.speech.is_some()) && !config.speech.has_recogniser() {
+            Err(NO_RECOGNISER.to_owned())
+        } else if is_conversation && config.tts_url.is_none() {
+            Err(NO_SYNTHESISER.to_owned())
+        } else if self.speech.is_some() || self.detection.is_some() {
+            Ok(Vec::new())
+        } else {
+            config.stream_urls(&self.spec.urls)
+        }
+    }
 }
 
 /// A change that one media step makes to a stream.
@@ -236,6 +265,20 @@ impl HostedStream {
     /// `token`.
     pub(crate) fn reporter(self: &Arc<Self>, token: u64) -> Reporter {
         Reporter::new(self.clone(), token)
+    }
+
+    fn bot_protocol(self: &Arc<Self>, streams: &Streams) -> Box<dyn BotProtocol> {
+        let new = &self.params;
+        match new.conversation.clone() {
+            Some(options) => {
+                let prompts = streams.prompts.clone();
+                Box::new(Conversation::new(self.clone(), prompts, *options))
+            }
+            None => {
+                let tracks = new.spec.listen.map(Tracks::flags);
+                Box::new(Session::new(tracks, new.token as u32))
+            }
+        }
     }
 
     /// Asks the engines whether another owner of the call has replaced or ended the stream.
@@ -504,13 +547,7 @@ impl Host {
             .app(&new.app)
             .ok_or_else(|| io::Error::other(NO_APP))?;
 
-        let urls = match new.speech {
-            Some(_) if app.config.speech.has_recogniser() => Ok(Vec::new()),
-            Some(_) => Err(NO_RECOGNISER.to_owned()),
-            None => app.config.stream_urls(&new.spec.urls),
-        };
-        let urls = urls.map_err(io::Error::other)?;
-
+        let urls = new.urls(app).map_err(io::Error::other)?;
         let (stream, socket) = self.create(streams, new, engine, urls)?;
         // A resumed stream may exceed the limit, because a full cluster must survive the loss of a
         // host.
@@ -525,15 +562,17 @@ impl Host {
         let thread = self.select_thread()?;
         let _context = thread.runtime.enter();
         let ticks = thread.schedule.ticks();
-        let task = match new.speech.clone() {
-            Some(options) => RecognitionTask::new(stream.clone(), socket, options)
+        let task = match (new.speech.clone(), new.detection) {
+            (Some(options), _) => RecognitionTask::new(stream.clone(), socket, options)
                 .run(ticks)
                 .boxed(),
-            None => {
+            (None, Some(options)) => detection::run(stream.clone(), socket, options, ticks).boxed(),
+            (None, None) => {
+                let protocol = stream.bot_protocol(streams);
                 let socket = tokio::net::UdpSocket::from_std(socket)?;
                 let reporter = stream.reporter(reports_as);
                 let engines = streams.engines.clone();
-                StreamTask::new(stream.clone(), socket, reporter, ticks, engines)
+                StreamTask::new(stream.clone(), protocol, socket, reporter, ticks, engines)
                     .run()
                     .boxed()
             }

@@ -1,8 +1,10 @@
 //! Audio streams between calls and bots (SIP.md S12), or conference rooms (S15).
 //!
 //! A *stream* is an RTP socket that exchanges a call's audio with its engine, for a bot, a speech
-//! recogniser or a conference room. A *bot* is an external WebSocket server that receives a call's
-//! audio and may send audio back. A stream's *host* is the cluster member that has its RTP socket
+//! recogniser, machine detection or a conference room. A *bot* is an external WebSocket server that
+//! receives a call's audio and may send audio back, or does both in text.
+//!
+//! A stream's *host* is the cluster member that has its RTP socket
 //! and its WebSocket. The module `host` holds the streams of this member, and runs one `task` for
 //! each on the `threads`. The call's owner uses `client` to reach the host and to detect its
 //! failure. The host may be another member. A `recorder` is reached in the same way.
@@ -11,7 +13,11 @@ mod attachment;
 pub(crate) mod client;
 mod connect;
 mod connection;
+mod conversation;
+mod detection;
 pub(crate) mod host;
+mod listener;
+mod protocol;
 mod recognition;
 mod recorder;
 pub(crate) mod recorder_steps;

@@ -16,29 +16,24 @@ use std::sync::Arc;
 use callring_apps::media_commands::{Release, StreamPhase};
 use callring_apps::speech::{SpeechOptions, SpeechStage, Transcript};
 use callring_runtime::util::locked;
-use callring_stream::{Endpointer, Route, Turn};
+use callring_stream::{Endpointer, Turn};
 use callring_webhooks::speech::recogniser::Clip;
 use futures_util::future::{BoxFuture, OptionFuture};
 
 use super::host::HostedStream;
-use super::reporter::Reporter;
+use super::listener::{Listener, STALL_MAX_MS};
 use super::ticks::Ticks;
 
 /// After this many utterances without text, the result is an empty transcript.
 const BLANKS_MAX: u32 = 3;
-/// After a longer stall of this node, the socket may have dropped audio.
-const STALL_MAX_MS: u64 = 1_500;
-/// The most packets that one tick reads, so that a flood cannot block the thread.
-const PACKETS_MAX: usize = 256;
+/// If a prompt has just ended when the stream opens, a voice in this many ms may be its echo.
+const OPENING_ECHO_MS: u64 = 200;
 
 pub(super) struct RecognitionTask {
     stream: Arc<HostedStream>,
-    /// It is read at each tick, so that packets do not wake the thread.
-    socket: UdpSocket,
+    listener: Listener,
     options: SpeechOptions,
-    route: Route,
     endpointer: Endpointer,
-    reporter: Reporter,
     /// The request to the recogniser that is in progress.
     request: Option<BoxFuture<'static, Result<Transcript, String>>>,
     /// The utterances of the current `collect` in which the recogniser has found no text.
@@ -46,7 +41,6 @@ pub(super) struct RecognitionTask {
     /// Whether the current `collect` has its result.
     is_done: bool,
     last_tick_at: u64,
-    last_packet_at: u64,
 }
 
 impl RecognitionTask {
@@ -61,17 +55,14 @@ impl RecognitionTask {
         }
 
         let task = Self {
-            reporter: stream.reporter(stream.params.token),
+            listener: Listener::new(&stream, socket),
             stream,
-            socket,
             options,
-            route: Route::default(),
             endpointer,
             request: None,
             blanks: 0,
             is_done: false,
             last_tick_at: 0,
-            last_packet_at: 0,
         };
 
         // The call fetches this status when it opens the stream, so it needs no notification.
@@ -114,7 +105,7 @@ impl RecognitionTask {
         {
             state.status.phase = phase;
             state.report.speech = Some(stage);
-            self.reporter.state.on_report();
+            self.listener.reporter.state.on_report();
         }
     }
 
@@ -135,13 +126,7 @@ impl RecognitionTask {
 
     fn on_tick(&mut self, now: u64) -> Result<(), Release> {
         let mut state = locked(&self.stream.state);
-        if let Some(release) = state.release {
-            return Err(release);
-        }
-
-        if let Some(route) = state.route.take() {
-            self.route = route;
-        }
+        let has_route = self.listener.update(&mut state, now)?;
         // The call has started another `collect`.
         if state.speech.number != self.options.number {
             self.options.clone_from(&state.speech);
@@ -151,48 +136,37 @@ impl RecognitionTask {
             self.is_done = false;
         }
 
-        self.reporter
-            .check_rtp(&mut state.report, self.last_packet_at, now);
-        self.endpointer.set_prompted(state.speech.is_prompted);
-        // The call's first update sets both the version and the route.
-        let has_route = state.version.is_some();
+        let may_have_echo = self.options.follows_prompt && now < OPENING_ECHO_MS;
+        self.endpointer
+            .set_prompted(state.speech.is_prompted || may_have_echo);
         drop(state);
 
-        // The first packets wait in the socket until their source is known.
         if has_route {
             self.receive(now);
             self.analyse(now);
         }
 
         self.last_tick_at = now;
-        self.reporter.on_tick(now)
+        self.listener.reporter.on_tick(now)
     }
 
     fn receive(&mut self, now: u64) {
-        let mut packet = [0; 1_500];
-        for _ in 0..PACKETS_MAX {
-            let Ok((length, source)) = self.socket.recv_from(&mut packet) else {
-                break;
-            };
-            if self.route.sources[0] != Some(source) {
-                continue;
-            }
-
-            self.last_packet_at = now;
-            self.reporter.state.on_rtp(now);
-            let events = self.route.event_payload_type;
-            let follows_outage = self.endpointer.on_packet(&packet[..length], events, now);
-            if follows_outage {
+        self.listener.receive(now, |packet, events| {
+            if self
+                .endpointer
+                .on_packet(packet, events, now)
+                .follows_outage
+            {
                 self.request = None;
                 self.is_done = false;
             }
-        }
+        });
     }
 
     /// Advances the endpointer, and sends a finished utterance to the recogniser.
     fn analyse(&mut self, now: u64) {
         self.endpointer
-            .set_suspended(self.route.is_paused || self.is_done);
+            .set_suspended(self.listener.route.is_paused || self.is_done);
         self.endpointer.on_tick(now);
         if self.is_done {
             return;
@@ -201,7 +175,7 @@ impl RecognitionTask {
             self.endpointer.settle();
         }
 
-        if self.route.is_paused {
+        if self.listener.route.is_paused {
             self.request = None;
         } else if self.request.is_none()
             && let Some(samples) = self.endpointer.take_utterance()

@@ -91,6 +91,8 @@ impl StreamSteps<'_> {
             spec: wanted.spec.clone(),
             resumes: self.streams.get(&id).map(|stored| stored.url.clone()),
             speech: options.speech.clone(),
+            conversation: options.conversation.clone(),
+            detection: options.detection,
         };
 
         match options.participant.clone() {

@@ -1,7 +1,7 @@
 //! Runs one audio stream at its host. It moves audio between the RTP socket and a bot, and connects
 //! to the next bot URL when that bot fails.
 //!
-//! The bot protocol and the audio queue are in [`Session`], which does no IO. The task must serve
+//! The messages and the audio queue are in a [`BotProtocol`]. The task must serve
 //! the RTP socket and its 20 ms ticks in every phase, also while it has no bot, so each wait goes
 //! through [`StreamTask::next_input`]. That returns a [`Release`] as its error once the call no
 //! longer uses the stream, which ends the task.
@@ -15,11 +15,11 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use callring_apps::media_commands::{Release, StreamPhase, Tracks};
-use callring_apps::remote::task_payloads::STREAM_SID_PARAMETER;
+use callring_apps::media_commands::{Release, StreamPhase};
+use callring_apps::remote::task_payloads::{RESUMED_PARAMETER, STREAM_SID_PARAMETER};
 use callring_runtime::service_errors::{Service, ServiceKind};
 use callring_runtime::util::{locked, spawn};
-use callring_stream::{Session, Start};
+use callring_stream::Start;
 use callring_twiml::{call_sid, leg_number};
 use callring_webhooks::stream_config::OnDisconnect;
 use callring_webhooks::{BotUrl, default_account_sid};
@@ -32,6 +32,7 @@ use tungstenite::protocol::frame::coding::CloseCode;
 use super::connect::{ConnectContext, ConnectedBot, RETRY_DELAY, connect, report_failure};
 use super::connection::{Connection, Disconnect, is_accepting};
 use super::host::HostedStream;
+use super::protocol::{BotProtocol, Continuity};
 use super::reporter::Reporter;
 use super::ticks::Ticks;
 use crate::engine::Engines;
@@ -56,12 +57,14 @@ const ERRORS_MAX: usize = 8;
 enum Input {
     Tick,
     Packet,
+    /// The end of a request to a speech server.
+    Response,
 }
 
 pub(super) struct StreamTask {
     stream: Arc<HostedStream>,
     socket: UdpSocket,
-    session: Session,
+    protocol: Box<dyn BotProtocol>,
     reporter: Reporter,
     ticks: Ticks,
     engines: Engines,
@@ -76,19 +79,16 @@ pub(super) struct StreamTask {
 impl StreamTask {
     pub(super) fn new(
         stream: Arc<HostedStream>,
+        protocol: Box<dyn BotProtocol>,
         socket: UdpSocket,
         reporter: Reporter,
         ticks: Ticks,
         engines: Engines,
     ) -> Self {
-        let session = Session::new(
-            stream.params.spec.listen.map(Tracks::flags),
-            stream.params.token as u32,
-        );
         Self {
             stream,
             socket,
-            session,
+            protocol,
             reporter,
             ticks,
             engines,
@@ -108,7 +108,9 @@ impl StreamTask {
         }
 
         let end = self.serve_bots().await?;
-        if end == StreamPhase::Closed && self.session.is_playing() {
+        self.protocol
+            .update_report(&mut locked(&self.stream.state).report);
+        if end == StreamPhase::Closed && self.protocol.is_playing() {
             // The bot has ended the stream, but its last audio is still playing. The call must
             // store that end now. If this host failed meanwhile, the next would otherwise resume
             // the stream.
@@ -116,7 +118,7 @@ impl StreamTask {
             self.reporter.state.on_report();
         }
         // The audio that the bot has already sent is played to its end.
-        while self.session.is_playing() {
+        while self.protocol.is_playing() {
             self.next_input().await?;
         }
 
@@ -169,20 +171,25 @@ impl StreamTask {
             let began = Instant::now();
             let end = self.serve_bot(&mut connection, url).await;
             if matches!(end, Err(Release::Ended)) {
-                self.session.stop();
+                self.protocol.stop();
                 self.send_queued_messages(&mut connection);
             }
 
+            let outcome = self.protocol.outcome();
             match end {
+                Ok(_) if matches!(outcome, Some(StreamPhase::Failed(_))) => {
+                    drop(spawn(connection.close(CloseCode::Invalid)));
+                }
                 Err(Release::Ended) => drop(spawn(connection.close_after_stop())),
                 Ok(Disconnect::Normal) => drop(spawn(connection.close(CloseCode::Normal))),
                 _ => drop(spawn(connection.close(CloseCode::Away))),
             }
 
             // The bot's queued audio keeps playing for as long as the end may be a deliberate one.
-            self.session.on_disconnected(true);
+            self.protocol.on_disconnected(true);
 
             let error = match end? {
+                _ if let Some(phase) = outcome => return Ok(phase),
                 Disconnect::Normal => return Ok(StreamPhase::Closed),
                 Disconnect::Dropped if self.is_deliberate_end(url, was_dropped).await? => {
                     return Ok(StreamPhase::Closed);
@@ -198,7 +205,7 @@ impl StreamTask {
             };
 
             // The bot has failed, so its queued audio is discarded.
-            self.session.on_disconnected(false);
+            self.protocol.on_disconnected(false);
             report_failure(ConnectContext::of(&stream), url, &error);
             losses = if began.elapsed() < STABLE_AFTER {
                 losses + 1
@@ -287,7 +294,7 @@ impl StreamTask {
         let mut parameters = app.config.streams.parameters.clone();
         parameters.extend(new.spec.parameters.clone());
         if is_resumed {
-            parameters.insert("callring_resumed".into(), "1".into());
+            parameters.insert(RESUMED_PARAMETER.into(), "1".into());
         }
 
         let twiml = app.config.twiml.as_ref().map(|twiml| &twiml.settings);
@@ -308,7 +315,14 @@ impl StreamTask {
             parameters,
         };
 
-        self.session.on_connected(start, self.now());
+        // A previous host without a URL has not reached a bot.
+        let has_had_bot = new.resumes.as_ref().is_some_and(|url| !url.is_empty());
+        let continuity = match connection_number > 1 || has_had_bot {
+            true => Continuity::Resumed,
+            false => Continuity::First,
+        };
+        self.protocol
+            .on_connected(start, continuity, self.ticks.now());
         self.set_phase(StreamPhase::Connected);
     }
 
@@ -329,10 +343,17 @@ impl StreamTask {
         self.on_connected(url);
         loop {
             self.send_queued_messages(connection);
+            match self.protocol.outcome() {
+                // The connection lasts until the bot's last words have been played.
+                Some(StreamPhase::Closed) if self.protocol.is_playing() => {}
+                Some(_) => return Ok(Disconnect::Normal),
+                None => {}
+            }
+
             let result = tokio::select! {
                 input = self.next_input() => match input? {
                     Input::Tick => connection.on_tick(),
-                    Input::Packet => Ok(()),
+                    Input::Packet | Input::Response => Ok(()),
                 },
                 message = connection.receive() => {
                     message.map(|message| self.on_message(&message, url))
@@ -345,7 +366,7 @@ impl StreamTask {
     }
 
     fn send_queued_messages(&mut self, connection: &mut Connection) {
-        while let Some(message) = self.session.poll_message() {
+        while let Some(message) = self.protocol.poll_message() {
             connection.send(message);
         }
     }
@@ -358,7 +379,7 @@ impl StreamTask {
             QUEUE_BYTES_MAX
         };
         let result = match message {
-            Message::Text(text) => self.session.on_message(text, queue_max),
+            Message::Text(text) => self.protocol.on_message(text, queue_max, self.ticks.now()),
             Message::Binary(_) => Err("expected a text frame with JSON, not a binary one".into()),
             _ => Ok(()),
         };
@@ -379,17 +400,23 @@ impl StreamTask {
 
     fn send_packets(&mut self) {
         let now = self.now();
-        while let Some((to, packet)) = self.session.poll_packet(now) {
+        self.protocol.output().send_packets(now, |to, packet| {
             // The call detects a failed engine itself.
-            let _ = self.socket.try_send_to(&packet, to);
-        }
+            let _ = self.socket.try_send_to(packet, to);
+        });
     }
 
-    /// Handles the next packet or tick. It is safe to cancel.
+    /// Handles the next packet, tick or response. It is safe to cancel.
     async fn next_input(&mut self) -> Result<Input, Release> {
-        poll_fn(|context| match self.ticks.poll_next(context) {
-            Poll::Ready(()) => Poll::Ready(self.on_tick().map(|()| Input::Tick)),
-            Poll::Pending => self.poll_packet(context).map(|()| Ok(Input::Packet)),
+        poll_fn(|context| {
+            if self.ticks.poll_next(context).is_ready() {
+                Poll::Ready(self.on_tick().map(|()| Input::Tick))
+            } else if self.poll_packet(context).is_ready() {
+                Poll::Ready(Ok(Input::Packet))
+            } else {
+                let response = self.protocol.poll_requests(context, &self.ticks);
+                response.map(|()| Ok(Input::Response))
+            }
         })
         .await
     }
@@ -404,7 +431,7 @@ impl StreamTask {
         };
 
         let now = self.now();
-        if self.session.on_packet(source, packet.filled(), now) {
+        if self.protocol.on_packet(source, packet.filled(), now) {
             self.reporter.state.on_rtp(now);
         }
         Poll::Ready(())
@@ -425,27 +452,31 @@ impl StreamTask {
         state.must_rewind |= have_engines_changed && are_engines_down;
 
         if state.route.is_some() || have_engines_changed {
-            self.session
+            self.protocol
+                .output()
                 .set_suspended(are_engines_down || state.lacks_engine);
         }
         if let Some(route) = state.route.take() {
-            self.session.set_route(route);
+            self.protocol.set_route(route);
         }
         if std::mem::take(&mut state.must_rewind) {
-            self.session.rewind();
+            self.protocol.output().rewind();
         }
 
         for digit in state.digits.drain(..) {
-            self.session.on_digit(digit);
+            self.protocol.on_digit(digit);
         }
-        if let Some(at) = self.session.last_packet_at() {
+        if let Some(at) = self.protocol.last_packet_at() {
             self.reporter.check_rtp(&mut state.report, at, now);
+        }
+        if self.protocol.update_report(&mut state.report) {
+            self.reporter.state.on_report();
         }
         drop(state);
 
-        self.session.on_tick(now);
+        self.protocol.on_tick(now);
         self.send_packets();
-        self.set_queued(self.session.queued_bytes());
+        self.set_queued(self.protocol.queued_bytes());
         self.reporter.on_tick(now)
     }
 

@@ -11,7 +11,8 @@ use callring_apps::speech::{NO_RECOGNISER, TranscribedPart, TranscriptionJob};
 use callring_proto::app::{BoxError, TaskRun};
 use callring_proto::base::ids::CallId;
 use callring_runtime::http::{Backoff, Retries, chunks};
-use callring_stream::StoredFrame;
+use callring_runtime::util::blocking;
+use callring_stream::{StoredFrame, speech_only};
 use callring_webhooks::RemoteApp;
 use callring_webhooks::audio::pcm::RATE;
 use callring_webhooks::speech::recogniser::Clip;
@@ -24,15 +25,12 @@ use crate::spool::reader::{Copies, Format, Place};
 use crate::stream::Streams;
 
 const SECOND: usize = RATE as usize;
-/// The longest part. Longer audio is cut in its quietest window between [`CUT_FROM`] and
-/// [`CUT_UNTIL`]. All three are in samples.
+/// The longest part, in samples.
 const PART_MAX: usize = 130 * SECOND;
-const CUT_FROM: usize = 100 * SECOND;
-const CUT_UNTIL: usize = 120 * SECOND;
+/// The longest clip that is sent in one request. Whisper reads 30 s at a time.
+const CLIP_MAX: usize = 25 * SECOND;
 /// The number of samples over which loudness is measured.
 const WINDOW: usize = SECOND / 5;
-/// A window is silent up to this mean amplitude, which is about -56 dBFS.
-const SILENCE_MAX: usize = 40;
 /// For how long the audio of a part is read again while a member that has it does not respond. The
 /// call's CDR waits meanwhile.
 const MEMBER_WAIT: Duration = Duration::from_secs(30);
@@ -112,18 +110,36 @@ impl Audio {
     }
 }
 
-/// Returns the first part of the samples that begin at `offset`, and the start of the next. That is
-/// at the start of a frame.
-fn cut_part(mut samples: Vec<i16>, offset: u64) -> (Vec<i16>, Option<u64>) {
-    if samples.len() <= PART_MAX {
-        return (samples, None);
+/// Returns the length of the first cut of at most `max` samples. Longer audio is cut in a quiet
+/// window shortly before that, at the start of a frame.
+fn cut_length(samples: &[i16], max: usize) -> usize {
+    if samples.len() <= max {
+        return samples.len();
     }
 
-    let starts = (CUT_FROM..CUT_UNTIL).step_by(WINDOW);
+    let starts = (max * 3 / 4 / WINDOW..max / WINDOW).map(|window| window * WINDOW);
     let quietest = starts.min_by_key(|start| loudness(&samples[*start..][..WINDOW]));
-    let length = quietest.unwrap_or(CUT_FROM) + WINDOW / 2;
-    samples.truncate(length);
-    (samples, Some(offset + length as u64))
+    quietest.expect("a cut has several windows") + WINDOW / 2
+}
+
+/// Returns the speech in the samples, in clips for the recogniser.
+fn clips_of(samples: &[i16], language: Option<String>) -> Vec<Clip> {
+    let speech = speech_only(samples);
+    let mut rest = speech.as_slice();
+    let mut clips = Vec::new();
+    while !rest.is_empty() {
+        // The last clip is not left with a fragment.
+        let max = CLIP_MAX.min(rest.len().saturating_sub(CLIP_MAX / 5));
+        let length = cut_length(rest, if rest.len() > CLIP_MAX { max } else { CLIP_MAX });
+        let (clip, later) = rest.split_at(length);
+        clips.push(Clip {
+            samples: clip.into(),
+            language: language.clone(),
+            ..Clip::default()
+        });
+        rest = later;
+    }
+    clips
 }
 
 /// Transcribes the job's next part. An error that it returns is already in the node's service
@@ -141,28 +157,16 @@ async fn transcribe_part(
         Err(NO_RECOGNISER.to_owned())
     };
     let report = |error: &String| app.errors.report(&app.speech_service(), Some(call), error);
-    let (samples, next_offset) = cut_part(read.inspect_err(report)?, offset);
+    let samples = read.inspect_err(report)?;
+    let length = cut_length(&samples, PART_MAX);
 
     let mut part = TranscribedPart::default();
-    part.next_offset = next_offset;
+    part.next_offset = (length < samples.len()).then_some(offset + length as u64);
 
-    // Whisper invents sentences for silence, and OpenAI rejects very short files.
-    let has_sound = samples
-        .chunks_exact(WINDOW)
-        .any(|window| loudness(window) > SILENCE_MAX);
-    if has_sound {
-        let clip = Clip {
-            samples: samples.into(),
-            language: job.language,
-            ..Clip::default()
-        };
-        part.text = app
-            .transcribe_recording_part(call, clip)
-            .await
-            .map_err(|error| error.to_string())?
-            .text;
-    }
-
+    let clips = blocking(move || Ok::<_, String>(clips_of(&samples[..length], job.language)));
+    let clips = clips.await.inspect_err(report)?;
+    let text = app.transcribe_recording_part(call, &clips).await;
+    part.text = text.map_err(|error| error.to_string())?;
     Ok(part)
 }
 
@@ -222,11 +226,12 @@ mod tests {
         let (mut samples, pause) = (vec![9_000; 200 * SECOND], 113 * SECOND..114 * SECOND);
         samples[pause.clone()].fill(0);
 
-        let (first, next) = cut_part(samples.clone(), 0);
-        let next = next.unwrap();
-        let (second, end) = cut_part(samples[next as usize..].to_vec(), next);
-        assert!(pause.contains(&first.len()));
-        assert_eq!(first.len() % StoredFrame::SAMPLES, 0);
-        assert_eq!((first.len() + second.len(), end), (samples.len(), None));
+        let length = cut_length(&samples, PART_MAX);
+        assert!(pause.contains(&length));
+        assert_eq!(length % StoredFrame::SAMPLES, 0);
+        assert_eq!(
+            cut_length(&samples[length..], PART_MAX),
+            samples.len() - length
+        );
     }
 }

@@ -62,7 +62,7 @@ declare_keys! {
 pub struct SpeechConfig {
     pub stt_url: Option<Url>,
     pub(super) stt_model: String,
-    pub(crate) stt_language: Option<String>,
+    pub stt_language: Option<String>,
     pub(super) stt_timeout: Duration,
     /// Whether the recogniser is asked for the probabilities of its text.
     pub(super) stt_confidence: bool,
@@ -80,8 +80,13 @@ impl SpeechConfig {
         self.stt_url.is_some()
     }
 
+    /// Returns whether `tts_voices` has an entry for this voice.
+    pub fn has_voice(&self, voice: &str) -> bool {
+        self.tts_voices.contains_key(&voice.to_lowercase())
+    }
+
     /// Returns whether events and responses must not be logged, because they may have transcripts.
-    pub(crate) const fn is_confidential(&self) -> bool {
+    pub const fn is_confidential(&self) -> bool {
         self.has_recogniser() && !self.logs_transcripts
     }
 }

@@ -4,6 +4,7 @@ pub mod config;
 pub mod recogniser;
 mod server;
 pub mod synthesis;
+pub(crate) mod transcription;
 
 pub use self::config::SpeechConfig;
 pub use self::recogniser::preflight;

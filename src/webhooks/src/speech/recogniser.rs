@@ -1,21 +1,20 @@
 //! Sends audio to a server with OpenAI's `/v1/audio/transcriptions`, and reads its transcript.
 //!
-//! It serves two uses, each with its own limit on open requests. An *utterance* is what a caller
-//! has just said, and is retried only within `stt_timeout_ms`. A part of a recording is retried for
-//! longer, and also if the server is unreachable.
+//! An *utterance* is what a caller has just said, and is retried only within `stt_timeout_ms`. The
+//! module `transcription` sends recordings.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use callring_apps::speech::{NO_RECOGNISER, TEXT_MAX, Transcript};
 use callring_proto::base::ids::CallId;
-use callring_runtime::http::{Backoff, Retries};
+use callring_runtime::http::Retries;
 use callring_runtime::service_errors::{Service, ServiceKind};
 use callring_runtime::util::{Bulkhead, BulkheadLimits, Finding, locked, spawn_blocking};
 use callring_stream::Upsampler;
 use regex_lite::Regex;
 use serde_json::{Number, Value};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::config::SpeechConfig;
 use super::server::{Post, SpeechError};
@@ -25,19 +24,8 @@ use crate::audio::pcm::{self, RATE};
 
 const RESPONSE_MAX: usize = 1 << 20;
 const UTTERANCES_WAITING_MAX: usize = 512;
-/// Few recordings are transcribed at once, so that the server stays available for the utterances of
-/// waiting callers. Each attempt ends with its own timeout, so the server never counts as hanging.
-const RECORDING_LIMITS: BulkheadLimits = BulkheadLimits {
-    running: 4,
-    waiting: 512,
-    hangs_after: Duration::MAX,
-};
-/// A recording is retried until the next pause would end later than this after its first failure.
-const RECORDING_RETRY_TIME: Duration = Duration::from_secs(75);
-const RECORDING_BACKOFF: Backoff = Backoff {
-    first: Duration::from_secs(1),
-    max: Duration::from_secs(15),
-};
+/// Whisper reads only the last 223 tokens of its prompt, and some servers reject a longer one.
+const PROMPT_BYTES_MAX: usize = 800;
 
 /// What recognisers write for sounds other than speech.
 static MARKER: LazyLock<Regex> = LazyLock::new(|| {
@@ -52,22 +40,21 @@ pub struct Clip {
     pub hints: String,
 }
 
-/// Limits the open requests of one application.
-pub(crate) struct RecogniserLimits {
-    utterances: Bulkhead,
-    recordings: Bulkhead,
+/// Returns the limit on the open utterances of one application.
+pub(crate) fn utterance_limit(running: usize, config: &SpeechConfig) -> Bulkhead {
+    Bulkhead::new(BulkheadLimits {
+        running,
+        waiting: UTTERANCES_WAITING_MAX,
+        hangs_after: config.stt_timeout,
+    })
 }
 
-impl RecogniserLimits {
-    pub(crate) fn new(utterances_max: usize, config: &SpeechConfig) -> Self {
-        Self {
-            utterances: Bulkhead::new(BulkheadLimits {
-                running: utterances_max,
-                waiting: UTTERANCES_WAITING_MAX,
-                hangs_after: config.stt_timeout,
-            }),
-            recordings: Bulkhead::new(RECORDING_LIMITS),
-        }
+/// Returns as many of the first phrases as fit into a recogniser's prompt.
+fn prompt_of(hints: &str) -> &str {
+    let head = &hints[..hints.floor_char_boundary(PROMPT_BYTES_MAX)];
+    match head.rsplit_once(", ") {
+        Some((phrases, _)) if head.len() < hints.len() => phrases,
+        _ => head,
     }
 }
 
@@ -106,8 +93,13 @@ fn multipart_form(boundary: &str, fields: &[(&str, String)], samples: &[i16]) ->
 }
 
 /// Returns the words of a recogniser's text on one line, or nothing if it has only markers.
-fn normalise_text(text: &str) -> String {
+pub(super) fn normalise_text(text: &str) -> String {
+    // whisper.cpp ends each segment with a newline, also inside a word. In a script with spaces, it
+    // begins each word with one.
+    let is_segmented =
+        text.ends_with('\n') && text.starts_with(|first: char| first == ' ' || !first.is_ascii());
     let text = text
+        .replace('\n', if is_segmented { "" } else { " " })
         .replace(char::is_control, " ")
         .replace("[BLANK_AUDIO]", " ");
     let has_words = MARKER
@@ -161,7 +153,7 @@ fn parse(body: &[u8]) -> Result<Transcript, SpeechError> {
     Ok(transcript)
 }
 
-async fn request(
+pub(super) async fn request(
     config: &SpeechConfig,
     client: &WebhookClient,
     clip: Clip,
@@ -182,7 +174,7 @@ async fn request(
     let fields = [
         ("model", config.stt_model.clone()),
         ("language", language_code(language.unwrap_or_default())),
-        ("prompt", clip.hints),
+        ("prompt", prompt_of(&clip.hints).to_owned()),
         ("response_format", format.to_owned()),
     ];
 
@@ -208,11 +200,11 @@ async fn request(
     parse(&Box::pin(post.send(client)).await?)
 }
 
-async fn with_timeout(
+pub(super) async fn with_timeout(
     limit: Duration,
     request: impl Future<Output = Result<Transcript, SpeechError>>,
 ) -> Result<Transcript, SpeechError> {
-    let late = |_| SpeechError::Failed(format!("no response within {} ms", limit.as_millis()));
+    let late = |_| SpeechError::TimedOut(limit);
     timeout(limit, request).await.map_err(late)?
 }
 
@@ -225,7 +217,7 @@ impl RemoteApp {
     }
 
     /// Reports an attempt to the metrics and the service errors.
-    fn report_recognition(
+    pub(super) fn report_recognition(
         &self,
         call: CallId,
         began: Instant,
@@ -261,46 +253,14 @@ impl RemoteApp {
             clip,
             Retries::within(config.stt_timeout),
         );
-        let limited = async { self.recogniser.utterances.run(Box::pin(sent)).await? };
+        let limited = async { self.utterances.run(Box::pin(sent)).await? };
 
-        let result = with_timeout(config.stt_timeout, limited).await;
+        let result = tokio::select! {
+            result = with_timeout(config.stt_timeout, limited) => result,
+            never = self.transcriptions.watch_utterance() => match never {},
+        };
         self.report_recognition(call, began, &result);
         result
-    }
-
-    /// Recognises a part of a recording, and retries while the server is unavailable.
-    pub async fn transcribe_recording_part(
-        &self,
-        call: CallId,
-        clip: Clip,
-    ) -> Result<Transcript, SpeechError> {
-        let config = &self.config.speech;
-        let mut retries = None;
-        // The time limit grows by the duration of the audio.
-        let limit = config.stt_timeout + Duration::from_secs(clip.samples.len() as u64) / RATE;
-        loop {
-            let mut began = Instant::now();
-            let attempt = async {
-                began = Instant::now();
-                // This loop makes the retries, so that a pause leaves the turn to other recordings.
-                let no_retries = Retries::within(Duration::ZERO);
-                let sent = request(config, &self.outlet, clip.clone(), no_retries);
-                with_timeout(limit, sent).await
-            };
-            let result = self.recogniser.recordings.run(Box::pin(attempt)).await;
-            let result = result.map_err(SpeechError::from).flatten();
-            self.report_recognition(call, began, &result);
-
-            let Err(SpeechError::Unavailable { retry_after, .. }) = &result else {
-                return result;
-            };
-            let retries = retries
-                .get_or_insert_with(|| Retries::lasting(RECORDING_RETRY_TIME, RECORDING_BACKOFF));
-            match retries.next_pause(*retry_after) {
-                Some(pause) => sleep(pause).await,
-                None => return result,
-            }
-        }
     }
 }
 
@@ -363,6 +323,22 @@ mod tests {
                 .len()
                 <= TEXT_MAX + 2
         );
+    }
+
+    #[test]
+    fn line_break_of_whisper_cpp_does_not_split_a_word() {
+        assert_eq!(
+            normalise_text(" It is unexpl\nained.\n Why\n?\n"),
+            "It is unexplained. Why?"
+        );
+        assert_eq!(normalise_text("Two\nlines.\n"), "Two lines.");
+    }
+
+    #[test]
+    fn hints_are_cut_between_phrases() {
+        let hints = ["opening hours"; 100].join(", ");
+        assert_eq!(prompt_of(&hints), ["opening hours"; 53].join(", "));
+        assert_eq!(prompt_of("sales, support"), "sales, support");
     }
 
     #[test]

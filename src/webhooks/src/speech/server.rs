@@ -21,6 +21,8 @@ pub enum SpeechError {
         reason: String,
         retry_after: Option<Duration>,
     },
+    #[error("no response within {} ms", .0.as_millis())]
+    TimedOut(Duration),
     #[error("{0}")]
     Failed(String),
 }

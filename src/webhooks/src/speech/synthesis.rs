@@ -14,6 +14,8 @@ use crate::config::RemoteConfig;
 
 /// The text with which `callring preflight` tries the server.
 pub const TEST_TEXT: &str = "This is a test.";
+/// The error of an application without a speech server.
+pub const NO_SYNTHESISER: &str = "the application has no `tts_url`";
 /// OpenAI's format requires a voice.
 const OPENAI_VOICE: &str = "alloy";
 
@@ -49,10 +51,7 @@ pub async fn synthesise<'a>(
     bytes_max: usize,
     retries: Retries,
 ) -> Result<Bytes, BoxError> {
-    let url = app
-        .tts_url
-        .as_ref()
-        .ok_or("the application has no `tts_url`")?;
+    let url = app.tts_url.as_ref().ok_or(NO_SYNTHESISER)?;
 
     let voice = voice(&app.speech.tts_voices, speech);
     speech.voice = voice.unwrap_or(speech.voice);

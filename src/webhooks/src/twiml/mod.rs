@@ -354,6 +354,10 @@ impl Twiml {
             .filter(|sid| is_sid(sid, "RE"))?;
 
         let audio = self.storage.as_ref()?.wav(sid).await;
+        // The REST API asks `upstream_url` for a recording that the storage lacks.
+        if matches!(audio, Ok(None)) && self.config.upstream.is_some() {
+            return None;
+        }
         let audio = audio.map_err(|error| error.to_string());
         Some(audio.and_then(|audio| audio.ok_or_else(|| "there is no such recording".to_owned())))
     }

@@ -3,7 +3,10 @@
 use serde::{Deserialize, Serialize};
 
 use super::{LineId, SAY_PREFIX};
+use crate::media::clauses::prompt_parts;
 use crate::media::conference::{Participant, RoomReport};
+use crate::media::conversation::{ConversationOptions, ConversationReport};
+use crate::media::detection::{DetectionOptions, DetectionStage};
 use crate::media::speech::{SpeechOptions, SpeechStage};
 
 /// The task that waits until one of several prompts is loaded. It takes a [`PromptLoad`], and
@@ -60,6 +63,36 @@ impl<'a> Speech<'a> {
         }
     }
 
+    /// Returns the prompt that speaks `text`, which has no control character but newline.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn prompt(text: &str, voice: &str, language: &str) -> String {
+        let mut prompt = [SAY_PREFIX, text].concat();
+        if !voice.is_empty() || !language.is_empty() {
+            Self::append(&mut prompt, voice, language);
+        }
+        prompt
+    }
+
+    /// Returns a prompt for each of the parts in which the text is synthesised.
+    #[doc(hidden)]
+    pub fn parts(self) -> impl Iterator<Item = String> {
+        let prompt = move |part: &str| Self::prompt(part.trim(), self.voice, self.language);
+        prompt_parts(self.text).map(prompt)
+    }
+
+    /// Returns the spoken prompt with the number of its parts that have been played.
+    pub(crate) fn with_parts_played(self, count: usize) -> String {
+        let mut prompt = [SAY_PREFIX, self.text].concat();
+        Self::append(&mut prompt, self.voice, self.language);
+        format!("{prompt}{SPEECH_SEPARATOR}{count}")
+    }
+
+    /// Returns that number. A prompt without one is played whole.
+    pub(crate) fn parts_played(prompt: &str) -> Option<usize> {
+        prompt.split(SPEECH_SEPARATOR).nth(3)?.parse().ok()
+    }
+
     /// Returns a prompt without its voice and language.
     pub(crate) fn strip(prompt: &str) -> &str {
         match prompt.split_once(SPEECH_SEPARATOR) {
@@ -102,6 +135,10 @@ pub struct StepOptions {
     /// For `Hide`: whether recordings and listeners keep the line's audio, because the digits are
     /// no secret.
     pub stays_audible: bool,
+    /// For `Stream`: set if its host exchanges text with the bot.
+    pub conversation: Option<Box<ConversationOptions>>,
+    /// For `Stream`: set if its host detects a machine, in place of connecting to a bot.
+    pub detection: Option<DetectionOptions>,
 }
 
 /// A recording that members receive from the engine and write to their spools.
@@ -202,6 +239,12 @@ pub struct StreamReport {
     /// The progress of its recognition.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub speech: Option<SpeechStage>,
+    /// The state of its conversation, once the bot has changed that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub conversation: Option<ConversationReport>,
+    /// The progress of its machine detection.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub detection: Option<DetectionStage>,
     /// For `Record`: the place of the recordings, if members spool them. No host sends this.
     #[serde(skip)]
     pub spool_place: Option<String>,

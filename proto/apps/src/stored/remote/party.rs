@@ -152,6 +152,7 @@ impl<'a> StoredParty<'a> {
             main_stream: extension.stream.into_owned(),
             room_bot: extension.room_bot.into_owned(),
             listeners: extension.listeners.into_owned(),
+            detector: extension.detector.into_owned(),
             speech_input: extension.speech.into_owned(),
             speech_listener: extension.speech_listener.into_owned(),
             last_prompts: extension.question.into_owned(),
@@ -205,6 +206,8 @@ pub(super) struct PartyExtension<'a> {
     room_bot: Cow<'a, Option<Stream>>,
     #[serde(skip_serializing_if = "is_default")]
     listeners: Cow<'a, [Stream]>,
+    #[serde(skip_serializing_if = "is_default")]
+    detector: Cow<'a, Option<Box<Stream>>>,
     #[serde(skip_serializing_if = "is_default")]
     speech: Cow<'a, Option<Box<SpeechInput>>>,
     #[serde(skip_serializing_if = "is_default")]
@@ -261,6 +264,7 @@ impl<'a> PartyExtension<'a> {
             stream: Cow::Borrowed(&party.main_stream),
             room_bot: Cow::Borrowed(&party.room_bot),
             listeners: Cow::Borrowed(&party.listeners),
+            detector: Cow::Borrowed(&party.detector),
             speech: Cow::Borrowed(&party.speech_input),
             speech_listener: Cow::Borrowed(&party.speech_listener),
             question: Cow::Borrowed(&party.last_prompts),

@@ -35,6 +35,8 @@ fn act(app: &mut AppFixture, step: &Map<String, Value>, blanks: &mut u32) -> Str
         "fail_transcription" => app.transcribe(&json!({"error": ERROR})),
         "close_stream" => app.stream_enters(StreamPhase::Closed),
         "fail_stream" => app.stream_enters(StreamPhase::Failed("no bot is reachable".into())),
+        "hand_over" => app.hand_over(value.as_str().unwrap()),
+        "detect" => app.detect(serde_json::from_value(value.clone()).unwrap()),
         "guest_enters" => app.guest_enters(value.as_str().unwrap()),
         "guest_leaves" => app.guest_leaves(),
         "end_conference" => app.end_room(value.as_str().unwrap()),

@@ -8,9 +8,11 @@ use std::time::Duration;
 use callring_apps::conference::{
     Exit, JoinError, LEAVE_ROOM, Participant, RoomReport, Rooms, Seat,
 };
+use callring_apps::conversation::ConversationReport;
+use callring_apps::detection::{AnsweredBy, DetectionStage};
 use callring_apps::media_commands::{
     DELIVER_RECORDING, LineId, MEDIA_STEP, MediaEvent, MediaRequest, MediaStep, SpooledRecording,
-    StepResult, StreamPhase, StreamReport, StreamSignal, StreamSpec, StreamStatus,
+    StepOptions, StepResult, StreamPhase, StreamReport, StreamSignal, StreamSpec, StreamStatus,
 };
 use callring_apps::remote::task_payloads::{
     DELIVER_EVENT, DeliveryOutcome, DeliveryResult, EventDelivery, REFRESH_EVENT,
@@ -132,6 +134,8 @@ pub(super) struct AppFixture {
     /// Otherwise the engine writes files, as it does while a member runs release 0.1.
     pub(super) spooled: Option<Vec<SpooledRecording>>,
     steps: Vec<String>,
+    /// The options of the latest step for a stream.
+    pub(super) stream_options: StepOptions,
     /// Every delivered event, for validation against the schema.
     pub(super) events: Vec<Value>,
     cseq: u32,
@@ -176,6 +180,7 @@ impl AppFixture {
             report: StreamReport::default(),
             spooled: None,
             steps: Vec::new(),
+            stream_options: StepOptions::default(),
             events: Vec::new(),
             cseq: 1,
         }
@@ -268,6 +273,9 @@ impl AppFixture {
                 MediaRequest::decode(&run.task.payload).unwrap();
             if let (MediaStep::Stream(_, request), Some(_)) = (&step, &options.speech) {
                 self.host.ignores_speech = request.is_paused;
+            }
+            if matches!(step, MediaStep::Stream(..)) {
+                self.stream_options = options.clone();
             }
             self.engines.silent_ms = self.silent_ms.unwrap_or(0);
             let response = self.engines.step(&run, &mut self.host);
@@ -367,6 +375,28 @@ impl AppFixture {
             stream.1 = phase;
         }
         self.signal_change(id, id.into())
+    }
+
+    /// Lets the bot of the caller's conversation send `end` with this data.
+    pub(super) fn hand_over(&mut self, data: &str) -> String {
+        self.run_engine();
+        self.report.conversation = Some(ConversationReport {
+            handoff: Some(data.to_owned()),
+            ..ConversationReport::default()
+        });
+        let sent = self.stream_enters(StreamPhase::Closed);
+        self.report.conversation = None;
+        sent
+    }
+
+    /// Ends the latest stream, which detects a machine, with this result.
+    pub(super) fn detect(&mut self, answered_by: AnsweredBy) -> String {
+        self.run_engine();
+        self.report.detection = Some(DetectionStage::Done(answered_by));
+        let id = *self.host.streams.keys().last().unwrap();
+        let sent = self.set_phase(id.try_into().unwrap(), StreamPhase::Closed);
+        self.report.detection = None;
+        sent
     }
 
     /// Reports a stage of the stream that recognises speech, unless that is paused.

@@ -25,7 +25,8 @@ fn command(rng: &mut Chance) -> Value {
         {"hangup": {"leg": one}}, {"request": {}}, {"timer": {"t": 1}},
         {"dtmf": "1w2", "leg": one}, {"record": {"silence_s": 1}},
         {"join": [one, other], "keep": one},
-        {"stream": {}, "leg": one}, {"stream": {"listen": "both"}},
+        {"stream": {}, "leg": one}, {"conversation": {}, "leg": one},
+        {"stream": {"listen": "both"}},
     ]);
     all.as_array().unwrap().choose(rng).unwrap().clone()
 }

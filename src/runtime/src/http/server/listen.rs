@@ -26,6 +26,7 @@ use tokio_rustls::TlsAcceptor;
 use super::connection_slots::{ConnectionPermit, ConnectionSlots};
 use super::guard::ClientAddr;
 use super::listeners::{Accepted, Listeners, Via, is_plain};
+use super::query_escaper::QueryEscaper;
 use crate::util::{JoinSetExt as _, Stream};
 
 /// The time limit for the TLS handshake, and then for the headers of each request.
@@ -154,6 +155,7 @@ pub async fn serve_http(
     mut stopped: watch::Receiver<()>,
     permit: Option<&ConnectionPermit>,
 ) {
+    let stream = QueryEscaper::new(stream);
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT)

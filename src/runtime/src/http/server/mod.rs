@@ -8,6 +8,7 @@ pub mod guard;
 pub mod listen;
 pub mod listeners;
 mod params;
+mod query_escaper;
 pub mod sse;
 pub mod tokens;
 mod wrong_tokens;
