@@ -168,7 +168,7 @@ install_library() {
     # The reference library of Standard Webhooks verifies callring's signatures.
     standardwebhooks) pip_install --no-deps standardwebhooks==1.4.2 ;;
     # Twilio's SDKs, with which the TwiML tests' applications are written.
-    twilio) pip_install twilio==9.14.1 && npm_install twilio@6.3.1 ;;
+    twilio) pip_install twilio==9.14.1 && npm_install twilio@6.4.1 ;;
     jssip)
         bundle JsSIP jssip/lib/JsSIP.js \
             jssip@3.13.8 debug@4.4.3 ms@2.1.3 events@3.3.0 sdp-transform@2.15.0

@@ -4,7 +4,7 @@
 
 use callring::{App, BoxError, Call, Dial, Event, Media, Method, Node, NodeConfig, Reply};
 use callring::{Task, TaskRun, Tasks};
-use std::{convert::Infallible, time::Duration};
+use std::time::Duration;
 
 const ANSWERED: u16 = 1;
 const ENDED: u16 = 2;
@@ -57,7 +57,7 @@ impl App for Caller {
     }
 }
 
-async fn report(run: TaskRun) -> Result<&'static str, Infallible> {
+async fn report(run: TaskRun) -> Result<&'static str, !> {
     let text = String::from_utf8_lossy(&run.task.payload);
     println!("{} {text}", run.key);
     Ok("")

@@ -7,7 +7,6 @@ module.exports = [
   js.configs.recommended,
   {
     languageOptions: {
-      ecmaVersion: 2022,
       globals: { ...globals.node, ...globals.browser },
     },
   },

@@ -5,7 +5,6 @@
 //! of this host before its keepalived would take the address.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -197,7 +196,7 @@ impl VipState {
 
     /// Notes when the address leaves this host. If it returns without `callring vip`, another
     /// program manages it.
-    async fn watch_release(&self) -> Infallible {
+    async fn watch_release(&self) -> ! {
         while self.awaits_release.load(Ordering::Relaxed) && !is_unassigned(self.address) {
             sleep(POLL_INTERVAL).await;
         }
@@ -259,7 +258,7 @@ impl Server {
         }
     }
 
-    async fn report_to(&self, mut connection: Connection) -> std::io::Result<Infallible> {
+    async fn report_to(&self, mut connection: Connection) -> std::io::Result<!> {
         let mut pollers = JoinSet::new();
         loop {
             let view = self.handler.fan_out.node_api.view();
@@ -274,7 +273,7 @@ impl Server {
 
     /// Runs the check of `/healthz` beside the reports. It tolerates a shard that is only busy,
     /// because the next holder would get the same load.
-    async fn watch_shards(&self) -> Infallible {
+    async fn watch_shards(&self) -> ! {
         let mut failing_since = None;
         loop {
             let has_failed = self.handler.unresponsive_shards().await > 0;
@@ -290,7 +289,7 @@ impl Server {
     /// Lets a leaving node release the address once no call rings on a connection to it, or after
     /// `caller_wait`. The move breaks those connections, and a caller that neither accepts a
     /// connection nor reconnects would miss its answer (FLOWS.md F7.1).
-    async fn watch_callers(&self) -> Infallible {
+    async fn watch_callers(&self) -> ! {
         let node_api = &self.handler.fan_out.node_api;
         let is_leaving = || self.state.is_leaving(&node_api.view());
         let wait_for_answers = || async {

@@ -67,10 +67,12 @@ pub(super) fn mask_outcome(mask: &mut Mask, function: &str, outcome: &mut Result
 
 /// Decodes, changes and re-encodes a postcard value. Undecodable input is dropped.
 fn recode<T: Serialize + DeserializeOwned>(payload: &mut Text, change: impl FnOnce(&mut T)) {
-    let encoded = postcard::from_bytes(&payload.bytes()).and_then(|mut decoded| {
-        change(&mut decoded);
-        postcard::to_stdvec(&decoded)
-    });
+    let encoded = postcard::from_bytes(&payload.bytes())
+        .ok()
+        .and_then(|mut decoded| {
+            change(&mut decoded);
+            postcard::to_vec(&decoded).ok()
+        });
     *payload = Text::of(&encoded.unwrap_or_default());
 }
 

@@ -278,13 +278,13 @@ fn masked_responses_keep_their_commands() {
         memo: b"hunter".to_vec(),
         result: StepResult::Described("v=0\r\na=ice-pwd:hunter\r\n".into()),
     };
-    let media = postcard::to_stdvec(&media).unwrap();
+    let media = postcard::to_vec(&media).unwrap();
     let delivery = DeliveryResult {
         tries: 1,
         clock_ms: 1,
         outcome: DeliveryOutcome::Answered(response.to_string()),
     };
-    let delivery = postcard::to_stdvec(&delivery).unwrap();
+    let delivery = postcard::to_vec(&delivery).unwrap();
     let all = [
         (task_payloads::DELIVER_EVENT, &delivery[..]),
         (media_commands::MEDIA_STEP, &media),

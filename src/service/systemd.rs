@@ -2,7 +2,6 @@
 //!
 //! A failed notification is only logged, and the node keeps running.
 
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -19,7 +18,7 @@ use crate::service_manager::notify;
 /// Extends systemd's start timeout every second while the store (disk or Redis) reports a problem,
 /// and shows that problem as the status. Never completes. The node's own wait for the store is
 /// bounded by `store_wait_s`.
-pub(super) async fn extend_start(store: Option<&Health>) -> Infallible {
+pub(super) async fn extend_start(store: Option<&Health>) -> ! {
     loop {
         sleep(Duration::from_secs(1)).await;
         if let Some(problem) = store.and_then(Health::problem) {

@@ -30,8 +30,7 @@ impl Model {
     /// Adds the actions that restore the node's links.
     pub(crate) fn link_actions(&self, state: &State, node: usize, actions: &mut Vec<Action>) {
         let receives = |one: usize, other: usize| !state.nodes[one].unlinked.has(other);
-        for other in node + 1..NODES {
-            let peer = &state.nodes[other];
+        for (other, peer) in state.nodes.iter().enumerate().skip(node + 1) {
             let linked = receives(node, other) && receives(other, node);
             if peer.up && !peer.stalled && !linked {
                 actions.push(Action::Link(node, other));

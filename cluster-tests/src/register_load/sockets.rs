@@ -83,6 +83,10 @@ fn tls_config(certificate: &Path) -> Arc<ClientConfig> {
     let mut roots = RootCertStore::empty();
     let root = CertificateDer::from_pem_file(certificate).expect("a certificate");
     roots.add(root).expect("a certificate");
+    #[expect(
+        deprecated,
+        reason = "it selects ring, which is the provider of the product"
+    )]
     let config = ClientConfig::builder().with_root_certificates(roots);
     let mut config = config.with_no_client_auth();
     config.resumption = rustls::client::Resumption::disabled();

@@ -236,7 +236,7 @@ impl<'a, S> Call<'a, S> {
     pub fn random(&self, salt: u64) -> u64 {
         let CallContext { id, owner, now, .. } = self.context;
         let input = (id, owner, now.since(Instant::START), salt);
-        let input = postcard::to_stdvec(&input).expect("writing to a Vec cannot fail");
+        let input = postcard::to_vec(&input).expect("writing to a Vec cannot fail");
         let hash = self.context.sealer.fingerprint(&[b"draw", &input]);
         u64::try_from(hash >> 64).unwrap_or_default()
     }

@@ -9,6 +9,7 @@ use std::cmp::Ordering;
 use std::panic::catch_unwind;
 
 use bytes::Bytes;
+use callring_base::extension::PostcardError;
 use callring_base::{error::BoxError, ids::CallId, peer::PeerRules, task::TaskId};
 use callring_sip::{effect::LegId, leg::Dial};
 
@@ -21,9 +22,9 @@ pub enum AppStateError {
     /// The bytes do not match the layout of their version.
     #[error(
         "cannot decode the application's state, which has changed without a new STATE_VERSION or \
-         has a type that postcard does not support: {0}"
+         has a type that postcard does not support: {0:?}"
     )]
-    Body(#[from] postcard::Error),
+    Body(#[from] PostcardError),
     /// The state's version is newer than this build's.
     #[error("the state has version {found}, but this build has version {known}")]
     Newer {
@@ -200,7 +201,7 @@ impl<A: App> AnyApp for A {
             return Vec::new();
         };
 
-        postcard::to_stdvec(state).unwrap_or_else(|error| {
+        postcard::to_vec(state).unwrap_or_else(|error| {
             let app = std::any::type_name::<A>();
             tracing::warn!(app, %error, "cannot serialise a call's state; a takeover will lose it");
             Vec::new()
@@ -258,7 +259,7 @@ mod tests {
             Err(error) => error.to_string(),
         };
         let own = app.encode(&(7_u32, "own".to_owned()));
-        let before = postcard::to_stdvec(&7_u32).expect("a number");
+        let before = postcard::to_vec(&7_u32).expect("a number");
         assert_eq!(read(3, &own), r#"(7, "own")"#);
         assert_eq!(read(2, &before), r#"(7, "from 2")"#);
         assert!(read(1, &before).contains("does not convert version 1"));

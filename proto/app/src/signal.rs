@@ -136,7 +136,7 @@ pub(crate) fn encode_hex(head: &[u8], value: &impl Serialize) -> Bytes {
     use std::fmt::Write as _;
 
     let mut text = String::new();
-    for byte in postcard::to_stdvec(value).expect("writing to a Vec cannot fail") {
+    for byte in postcard::to_vec(value).expect("writing to a Vec cannot fail") {
         let _ = write!(text, "{byte:02x}"); // writing to a `String` cannot fail
     }
     [head, text.as_bytes(), TAIL].concat().into()

@@ -40,7 +40,7 @@ fn get<T: DeserializeOwned + Default>(fields: &Extensions, tag: Tag) -> Result<T
 
 /// Encodes a positional layout, followed by the tagged fields.
 fn encode(layout: &impl Serialize, fields: &Extensions) -> Vec<u8> {
-    let mut bytes = postcard::to_stdvec(layout).expect("writing to a Vec cannot fail");
+    let mut bytes = postcard::to_vec(layout).expect("writing to a Vec cannot fail");
     bytes.extend(fields.encode());
     bytes
 }

@@ -20,12 +20,15 @@ use serde_bytes::ByteBuf;
 /// Identifies a field within one layout. Tags are permanent, and a removed one is never reused.
 pub type Tag = u8;
 
+/// An error in decoding postcard. Only its `Debug` output has the cause.
+pub type PostcardError = postcard::DeserializerError<postcard::UnexpectedEnd, !>;
+
 /// Damage in the bytes of an extended layout.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ExtensionError {
     /// The frozen layout, a section or the list of fields is truncated or malformed.
-    #[error("truncated or malformed data: {0}")]
-    Malformed(#[from] postcard::Error),
+    #[error("truncated or malformed data: {0:?}")]
+    Malformed(#[from] PostcardError),
     /// The tags are not in strictly ascending order.
     #[error("extension field {0} is repeated or out of order")]
     Order(Tag),
@@ -35,15 +38,6 @@ pub enum ExtensionError {
     /// A field does not hold exactly one value of its type.
     #[error("extension field {0} does not decode")]
     Field(Tag),
-}
-
-impl From<ExtensionError> for postcard::Error {
-    fn from(error: ExtensionError) -> Self {
-        match error {
-            ExtensionError::Malformed(error) => error,
-            _ => Self::DeserializeBadEncoding,
-        }
-    }
 }
 
 /// Tagged fields with postcard values. Fields with unknown tags are preserved.
@@ -128,8 +122,24 @@ impl Extensions {
     }
 }
 
-fn to_vec<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
-    postcard::to_extend(value, Vec::with_capacity(64)).expect("writing to a Vec cannot fail")
+/// Returns the postcard encoding of `value`.
+///
+/// # Panics
+/// As [`append`] does.
+#[must_use]
+pub fn to_vec<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
+    with_prefix(Vec::with_capacity(64), value)
+}
+
+/// Returns `prefix`, followed by the postcard encoding of `value`.
+///
+/// # Panics
+/// As [`append`] does.
+#[must_use]
+pub fn with_prefix<T: Serialize + ?Sized>(prefix: impl Into<Vec<u8>>, value: &T) -> Vec<u8> {
+    let mut out = prefix.into();
+    append(value, &mut out);
+    out
 }
 
 /// Appends the postcard encoding of a layout or a section to `out`.
@@ -137,7 +147,7 @@ fn to_vec<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
 /// # Panics
 /// If `value` has no postcard encoding, as for a sequence of unknown length.
 pub fn append<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) {
-    *out = postcard::to_extend(value, std::mem::take(out)).expect("writing to a Vec cannot fail");
+    postcard::to_extend(value, out).expect("writing to a Vec cannot fail");
 }
 
 /// The bytes after a frozen layout: optional sections in a fixed order, and then [`Extensions`].

@@ -65,11 +65,11 @@ impl Step {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Lineage {
     /// The last version that the record contains of each earlier ballot, in order.
-    history: SmallVec<[Step; 1]>,
+    history: SmallVec<Step, 1>,
     /// The last step that followed a message from an endpoint or an operator.
     pub(crate) served: Step,
     /// Former owners and replicas that are out of contact, and may be running the call.
-    pub(crate) absent: SmallVec<[MemberId; 1]>,
+    pub(crate) absent: SmallVec<MemberId, 1>,
     /// The number of the call's CDRs that were delivered from states that were then discarded.
     pub(crate) revision: u32,
 }

@@ -235,7 +235,7 @@ impl Membership {
         self.has_left = true;
 
         let me = self.foca.identity().clone();
-        let body = postcard::to_stdvec(&me).expect("writing to a Vec cannot fail");
+        let body = postcard::to_vec(&me).expect("writing to a Vec cannot fail");
         let bytes = datagram(KIND_LEAVING, &body);
         for other in self.roster.live_others() {
             self.outbox.sends.push((other.addr, bytes.clone()));

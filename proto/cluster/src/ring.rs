@@ -60,7 +60,7 @@ impl Ring {
             next: self.points.partition_point(|&(at, _)| at < position),
             steps: self.points.len(),
             unseen: self.placed,
-            seen: SmallVec::from_elem(0, self.indexes.div_ceil(64)),
+            seen: std::iter::repeat_n(0, self.indexes.div_ceil(64)).collect(),
         }
     }
 
@@ -88,7 +88,7 @@ pub struct Walk<'a> {
     /// The number of members that have not been yielded.
     unseen: usize,
     /// One bit per index.
-    seen: SmallVec<[u64; 4]>,
+    seen: SmallVec<u64, 4>,
 }
 
 impl Iterator for Walk<'_> {

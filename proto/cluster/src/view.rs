@@ -517,7 +517,7 @@ impl View {
         count: usize,
         avoid: impl Fn(MemberId) -> bool,
         owner: MemberId,
-    ) -> SmallVec<[MemberId; 4]> {
+    ) -> SmallVec<MemberId, 4> {
         let is_eligible = |member: &&MemberInfo| member.id != owner && !avoid(member.id);
         let candidates = self
             .clockwise(position)
@@ -541,7 +541,7 @@ impl View {
     /// owner's first proposed replica (if `copies` is at least 2 and none was avoided). Members
     /// passed on the way that still hold replicas but accept no new ones are added.
     #[must_use]
-    pub fn holders(&self, position: u64, copies: usize) -> SmallVec<[MemberId; 4]> {
+    pub fn holders(&self, position: u64, copies: usize) -> SmallVec<MemberId, 4> {
         let mut holders = self.spread(
             self.clockwise(position)
                 .filter(|member| member.takes_replicas()),
@@ -571,7 +571,7 @@ impl View {
     /// `position`, regardless of its owner (NAMES.md N8): clockwise, distinct zones first and
     /// draining members last.
     #[must_use]
-    pub fn places(&self, position: u64, count: usize) -> SmallVec<[MemberId; 4]> {
+    pub fn places(&self, position: u64, count: usize) -> SmallVec<MemberId, 4> {
         let candidates = self
             .clockwise(position)
             .filter(|member| member.takes_replicas());
@@ -598,7 +598,7 @@ impl View {
         candidates: impl Iterator<Item = &'a MemberInfo>,
         count: usize,
         taken: Option<&'a MemberInfo>,
-    ) -> SmallVec<[MemberId; 4]> {
+    ) -> SmallVec<MemberId, 4> {
         let mut chosen: Chosen<'a> = taken.into_iter().collect();
         let before = chosen.len();
         let full = before.saturating_add(count);
@@ -622,7 +622,7 @@ impl View {
 }
 
 /// Members in the order of their selection.
-type Chosen<'a> = SmallVec<[&'a MemberInfo; 8]>;
+type Chosen<'a> = SmallVec<&'a MemberInfo, 8>;
 
 /// Adds candidates whose failure `domain` is not yet in `chosen`, until it has `full` entries.
 /// Returns those that were skipped.

@@ -200,7 +200,7 @@ fn normalise(bytes: Bytes, head_len: usize) -> (Bytes, Option<Fault>) {
     let head = bytes.get(..head_len).unwrap_or_default();
     scan::scanned(head.len());
     let mut fault = None;
-    let mut blanks: SmallVec<[usize; 8]> = SmallVec::new();
+    let mut blanks: SmallVec<usize, 8> = SmallVec::new();
 
     for at in memchr3_iter(b'\r', b'\n', 0, head) {
         let byte_at = |index: Option<usize>| index.and_then(|index| head.get(index)).copied();

@@ -30,7 +30,7 @@ pub struct Message {
     /// The request's method or, for a response, the method in its CSeq.
     pub(super) method: Method,
     /// The header fields, in order.
-    pub(super) fields: SmallVec<[FieldSpan; 24]>,
+    pub(super) fields: SmallVec<FieldSpan, 24>,
     /// The offset of the body, which is also the length of the head.
     pub(super) body_start: usize,
     pub(super) core_fields: CoreFields,

@@ -169,7 +169,7 @@ mod tests {
     fn method_round_trips_through_serde() {
         for name in ["INVITE", "x-thing"] {
             let method = Method::from_bytes(name.as_bytes()).unwrap();
-            let bytes = postcard::to_allocvec(&method);
+            let bytes = postcard::to_vec(&method);
             let bytes = bytes.unwrap();
             assert_eq!(postcard::from_bytes::<Method>(&bytes).unwrap(), method);
         }

@@ -335,7 +335,7 @@ fn read_head<'a, L: Iterator<Item = Line>>(
 
     // The inline elements are overwritten in order, and the unused ones are cut off at the end.
     // Further fields collect in `overflow`.
-    message.fields = SmallVec::from_buf_and_len([FieldSpan::NONE; INLINE_FIELDS], INLINE_FIELDS);
+    message.fields = SmallVec::from([FieldSpan::NONE; INLINE_FIELDS]);
     let mut inline_fields = message.fields.iter_mut();
     let mut overflow = Vec::new();
 

@@ -18,7 +18,7 @@ const WINDOW_END: u32 = 1 << 16;
 pub(super) fn controls(block: &[u8; BLOCK]) -> u64 {
     let last = u8x16::splat(b'\r');
     let mask = |bytes: &[u8; 16]| {
-        let bytes = u8x16::new(*bytes);
+        let bytes = u8x16::from_array(*bytes);
         u64::from(bytes.min(last).simd_eq(bytes).to_bitmask())
     };
 
@@ -31,14 +31,14 @@ pub(super) fn controls(block: &[u8; BLOCK]) -> u64 {
 /// The index of the first `byte` in `window`, or 16 if there is none.
 #[inline(always)]
 pub(super) fn position(window: &[u8; 16], byte: u8) -> usize {
-    let same = u8x16::new(*window).simd_eq(u8x16::splat(byte));
+    let same = u8x16::from_array(*window).simd_eq(u8x16::splat(byte));
     (same.to_bitmask() | WINDOW_END).trailing_zeros() as usize
 }
 
 /// The length of the common prefix of `window` and `text`.
 #[inline(always)]
 pub(super) fn matching_len(window: &[u8; 16], text: &[u8; 16]) -> usize {
-    let same = u8x16::new(*window).simd_eq(u8x16::new(*text));
+    let same = u8x16::from_array(*window).simd_eq(u8x16::from_array(*text));
     same.to_bitmask().trailing_ones() as usize
 }
 
@@ -51,7 +51,7 @@ pub(super) const fn is_common(byte: u8) -> bool {
 /// The number of leading bytes of `window` that are [common](is_common).
 #[inline(always)]
 pub(super) fn common_len(window: &[u8; 16]) -> usize {
-    let bytes = u8x16::new(*window);
+    let bytes = u8x16::from_array(*window);
     let within = |bytes: u8x16, first, last| {
         let nearest = bytes.max(u8x16::splat(first)).min(u8x16::splat(last));
         nearest.simd_eq(bytes)
@@ -68,7 +68,7 @@ pub(super) fn common_len(window: &[u8; 16]) -> usize {
 /// The number of leading bytes of `window` that are neither white space nor control characters.
 #[inline(always)]
 pub(super) fn visible_len(window: &[u8; 16]) -> usize {
-    let bytes = u8x16::new(*window);
+    let bytes = u8x16::from_array(*window);
     let invisible = bytes.min(u8x16::splat(b' ')).simd_eq(bytes);
     (invisible.to_bitmask() | WINDOW_END).trailing_zeros() as usize
 }
@@ -76,7 +76,7 @@ pub(super) fn visible_len(window: &[u8; 16]) -> usize {
 /// The number of leading bytes of `window` that are not quotes, backslashes or control characters.
 #[inline(always)]
 pub(super) fn qdtext_len(window: &[u8; 16]) -> usize {
-    let bytes = u8x16::new(*window);
+    let bytes = u8x16::from_array(*window);
     let special = bytes.simd_eq(u8x16::splat(b'"')) | bytes.simd_eq(u8x16::splat(b'\\'));
     let controls = bytes.min(u8x16::splat(0x1f)).simd_eq(bytes);
     ((special | controls).to_bitmask() | WINDOW_END).trailing_zeros() as usize

@@ -61,7 +61,7 @@ pub fn response_target(top_via: &Via<'_>, source: SocketAddr) -> SocketAddr {
 /// The additional header fields and the body of a message.
 #[derive(Clone, Debug, Default)]
 struct ExtraContent<'a> {
-    fields: SmallVec<[(Cow<'a, str>, Cow<'a, str>); 8]>,
+    fields: SmallVec<(Cow<'a, str>, Cow<'a, str>), 8>,
     content_type: Option<Cow<'a, str>>,
     body: Cow<'a, [u8]>,
 }

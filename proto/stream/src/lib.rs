@@ -70,7 +70,7 @@ const OUTBOUND: usize = 1;
 /// One frame of G.711.
 type Frame = [u8; FRAME_BYTES];
 /// PCMU of any length. One frame needs no allocation.
-type Audio = smallvec::SmallVec<Frame>;
+type Audio = smallvec::SmallVec<u8, FRAME_BYTES>;
 /// One frame of linear audio.
 type Samples = [i16; FRAME_SAMPLES];
 /// The sum of several frames, which may exceed the range of a sample.

@@ -10,7 +10,6 @@ use data_encoding::{BASE64_NOPAD, DecodeError};
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer as _};
 use serde_json::value::RawValue;
-use smallvec::smallvec;
 
 use crate::Audio;
 
@@ -77,7 +76,8 @@ fn nested_string<'a>(
 
 fn decode_audio(payload: &str) -> Result<Audio, DecodeError> {
     let encoded = payload.trim_end().trim_end_matches('=').as_bytes();
-    let mut audio = smallvec![0; BASE64_NOPAD.decode_len(encoded.len())?];
+    let mut audio = Audio::new();
+    audio.resize(BASE64_NOPAD.decode_len(encoded.len())?, 0);
     BASE64_NOPAD
         .decode_mut(encoded, &mut audio)
         .map_err(|partial| partial.error)?;

@@ -78,7 +78,7 @@ impl Receiver {
         let transcode = |sample: &u8| to_ulaw(from_alaw(*sample));
         let audio = match packet.payload_type {
             _ if is_event => None,
-            PCMU => Some(Audio::from_slice(packet.payload)),
+            PCMU => Some(Audio::from(packet.payload)),
             PCMA => Some(packet.payload.iter().map(transcode).collect()),
             _ => None,
         };

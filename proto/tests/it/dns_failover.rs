@@ -278,7 +278,7 @@ fn target_set_matches_golden_file() {
     let dial = Dial::new("sip:b@trunk.example", "<sip:a@192.0.2.9>").offer("v=0\r\n");
     let mut leg = Leg::outgoing_unresolved(&dial, ["c", "t"], &flow).expect("a target");
     leg.set_targets(found.expect("three servers").target_set());
-    let made = postcard::to_allocvec(&leg.dial_snapshot()).expect("writing to a Vec cannot fail");
+    let made = postcard::to_vec(&leg.dial_snapshot()).expect("writing to a Vec cannot fail");
     let text: String = made.iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(text, include_str!("../golden/course.txt").trim_end());
 }

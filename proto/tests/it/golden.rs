@@ -83,7 +83,7 @@ fn header_versions_two_and_three_are_read() {
 
 #[test]
 fn records_match_golden_files() {
-    let actual = postcard::to_stdvec(&record()).expect("a record is plain data");
+    let actual = postcard::to_vec(&record()).expect("a record is plain data");
     check(VERSION, &[("record.bin".into(), actual)]);
     for version in 2..=VERSION {
         let golden = golden(version, "record.bin");

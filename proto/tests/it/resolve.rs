@@ -395,7 +395,7 @@ fn target_set_survives_serialisation() {
         Some("2001:db8::2".parse::<IpAddr>().unwrap())
     );
     original.advance();
-    let bytes = postcard::to_stdvec(&original).unwrap();
+    let bytes = postcard::to_vec(&original).unwrap();
     let mut restored: TargetSet = postcard::from_bytes(&bytes).unwrap();
     assert_eq!(
         address(&restored),

@@ -83,7 +83,6 @@ pub struct DemoArgs {
 
 /// Runs the demo, which succeeds only if every answered call survived. It leaves no process or file
 /// behind, except for the recorded audio.
-#[must_use]
 pub fn run(args: &DemoArgs) -> ExitCode {
     exit_code(run_scenario(args))
 }

@@ -209,7 +209,6 @@ impl DevArgs {
 }
 
 /// Runs until a signal ends the process, or the node with the SIP address exits.
-#[must_use]
 pub fn run(args: &DevArgs) -> ExitCode {
     exit_code(supervise(args))
 }

@@ -17,7 +17,6 @@ use super::{ToolError, exit_code, watch_signals};
 
 /// Runs a rehearsal, which succeeds only if every caller received the expected audio after each
 /// kill.
-#[must_use]
 pub fn run(args: &RehearseArgs) -> ExitCode {
     exit_code(match &args.live {
         Some(uri) => args.live_script(uri).and_then(|script| {

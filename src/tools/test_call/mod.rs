@@ -46,7 +46,6 @@ enum CallFailure {
 }
 
 /// Runs `callring test-call`.
-#[must_use]
 pub fn run(args: &TestCallArgs, env: &Env) -> ExitCode {
     let (code, error) = match TestCall::prepare(args, env).map(|test| test.run()) {
         Ok(Ok(())) => return ExitCode::SUCCESS,

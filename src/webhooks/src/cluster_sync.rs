@@ -93,7 +93,7 @@ impl ClusterSync {
 
     /// Queues a message for a member. Returns false if it was dropped.
     pub(crate) fn send(&self, to: NodeId, message: &SyncMessage) -> bool {
-        let (Some(node), Ok(bytes)) = (self.node(), postcard::to_stdvec(message)) else {
+        let (Some(node), Ok(bytes)) = (self.node(), postcard::to_vec(message)) else {
             return false;
         };
 

@@ -137,7 +137,7 @@ pub(crate) async fn deliver_event(
     apps.publish(app, call, &delivery, &outcome);
 
     let clock_ms = u64::try_from(wall().as_millis()).unwrap_or_default();
-    Ok(postcard::to_stdvec(&DeliveryResult {
+    Ok(postcard::to_vec(&DeliveryResult {
         tries,
         clock_ms,
         outcome,

@@ -19,7 +19,7 @@ fn assert_loads(dir: &Path, name: &str) {
     assert_eq!(identity.pki.cert_pem, file(&format!("{name}.pem")));
     assert_eq!(identity.pki.key_pem, file(&format!("{name}.key")));
     // postcard, so that the comparison does not depend on field names.
-    let loaded = HEXLOWER.encode(&postcard::to_stdvec(&identity.secrets).unwrap());
+    let loaded = HEXLOWER.encode(&postcard::to_vec(&identity.secrets).unwrap());
     let text = String::from_utf8(file("cluster.key")).unwrap();
     let is_secret = |word: &&str| word.len() >= 32 && HEXLOWER.decode(word.as_bytes()).is_ok();
     let secrets: Vec<&str> = text.split('"').filter(is_secret).collect();

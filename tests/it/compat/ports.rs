@@ -58,7 +58,7 @@ impl Ports {
     pub(super) fn map_bytes(&self, bytes: &mut [u8]) {
         for ip in HOSTS.map(|host| Ipv4Addr::new(127, 47, 0, host)) {
             let text = |port: u16| format!("{ip}:{port}").into_bytes();
-            let binary = |port: u16| postcard::to_stdvec(&(ip.octets(), port)).unwrap();
+            let binary = |port: u16| postcard::to_vec(&(ip.octets(), port)).unwrap();
             for (golden, reserved) in GOLDEN_PORTS.into_iter().zip(&self.0) {
                 replace(bytes, &text(golden), &text(reserved.port));
                 replace(bytes, &binary(golden), &binary(reserved.port));

@@ -49,7 +49,7 @@ fn app_states() -> Vec<AppState> {
 }
 
 fn rewrite<A: App>(bytes: &[u8]) -> Vec<u8> {
-    postcard::to_stdvec(&postcard::from_bytes::<A::State>(bytes).unwrap()).unwrap()
+    postcard::to_vec(&postcard::from_bytes::<A::State>(bytes).unwrap()).unwrap()
 }
 
 /// Splits the state of a webhook application into its fixed layout and the JSON that follows it.

@@ -58,7 +58,7 @@ impl App for Menu {
                 outcome: Ok(record),
                 ..
             } => *call.state += u32::from(record.written),
-            Event::Ended { cause: _, .. } => {}
+            Event::Ended { cause: _cause, .. } => {}
             _ => {}
         }
     }

@@ -89,7 +89,7 @@ fn adapt_body(body: &[u8], shift: impl Fn(Duration) -> Duration, ports: &Ports) 
     };
 
     let (written, value) = postcard::take_from_bytes(value).unwrap();
-    let time = postcard::to_stdvec(&shift(written)).unwrap();
+    let time = postcard::to_vec(&shift(written)).unwrap();
     if body.starts_with(&HEAD_KEY) {
         return [key_and_version, &time, value].concat();
     }
@@ -103,6 +103,6 @@ fn adapt_body(body: &[u8], shift: impl Fn(Duration) -> Duration, ports: &Ports) 
         ports.map_bytes(&mut state);
     }
     record.state = state.into();
-    let record = postcard::to_stdvec(&record).unwrap();
+    let record = postcard::to_vec(&record).unwrap();
     [key_and_version, &time, &record, sections].concat()
 }

@@ -70,6 +70,7 @@ fn node_works_with_files_saved_on_windows() {
             .unwrap()
     };
 
+    #[expect(deprecated, reason = "it is the provider of the product")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let tls = rustls::ClientConfig::builder_with_provider(provider);
     let tls = tls.with_safe_default_protocol_versions().unwrap();

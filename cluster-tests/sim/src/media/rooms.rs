@@ -179,7 +179,7 @@ impl RoomHosts {
         } else {
             3_000_000..3_100_000
         });
-        let ids = postcard::to_stdvec(&outcome.unwrap_or_else(|| vec![exit.state.id]));
+        let ids = postcard::to_vec(&outcome.unwrap_or_else(|| vec![exit.state.id]));
         let process = Process::at(env, node).expect("the node has an output");
         process.finish_task(env, at, run, Ok(ids.expect("plain data").into()));
     }

@@ -73,12 +73,12 @@ impl MediaTasks {
                 let (_, prompts): PromptLoad =
                     postcard::from_bytes(&run.task.payload).expect("a load");
                 self.engines.loaded.insert(prompts[0].clone());
-                postcard::to_stdvec(&(0_usize, success))
+                postcard::to_vec(&(0_usize, success))
             }
-            CONNECT_BOT => postcard::to_stdvec(&success),
+            CONNECT_BOT => postcard::to_vec(&success),
             DELIVER_RECORDING => {
                 self.recorders.on_upload(env, run);
-                postcard::to_stdvec(&0_u32)
+                postcard::to_vec(&0_u32)
             }
             _ => return false,
         };

@@ -185,7 +185,7 @@ impl Webhook {
             clock_ms: 0,
             outcome,
         });
-        let outcome = result.and_then(|result| postcard::to_stdvec(&result).ok());
+        let outcome = result.and_then(|result| postcard::to_vec(&result).ok());
         let outcome = outcome.map(Bytes::from).ok_or(TaskError::TimedOut);
         let process = Process::at(env, node).expect("the node has an output");
         process.finish_task(env, env.now + delay, run, outcome);

@@ -179,6 +179,10 @@ fn certificate(dir: &Path) -> Arc<ServerConfig> {
     filter(openssl.args(arguments.split(' ')).current_dir(dir), b"");
     let chain = CertificateDer::from_pem_file(dir.join("ca.pem")).expect("a certificate");
     let key = PrivateKeyDer::from_pem_file(dir.join("key.pem")).expect("a key");
+    #[expect(
+        deprecated,
+        reason = "it selects ring, which is the provider of the product"
+    )]
     let config = ServerConfig::builder().with_no_client_auth();
     Arc::new(config.with_single_cert(vec![chain], key).expect("a pair"))
 }

@@ -723,7 +723,7 @@ pub(super) fn free_at_once(call: &mut Call<'_, Relayed>) {
                 others: Default::default(),
             },
         };
-        let payload = postcard::to_stdvec(&request).expect("writing to a Vec cannot fail");
+        let payload = postcard::to_vec(&request).expect("writing to a Vec cannot fail");
         // An engine removes a silent session itself, so a failure needs no retry.
         call.run_task(id, Task::new(TASK, payload).best_effort());
     }

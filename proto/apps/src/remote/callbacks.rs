@@ -279,7 +279,7 @@ impl CallbackQueue {
         self.packed = if rest.is_empty() {
             String::new()
         } else {
-            let compressed = lz4_flex::compress_prepend_size(rest.join("\n").as_bytes());
+            let compressed = lz4_flex::block::compress_prepend_size(rest.join("\n").as_bytes());
             BASE64_NOPAD.encode(&compressed)
         };
     }

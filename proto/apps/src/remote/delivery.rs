@@ -243,7 +243,7 @@ impl EventQueue {
             body,
             span_ms: SPAN_MS,
         };
-        postcard::to_stdvec(&delivery).ok().map(Bytes::from)
+        postcard::to_vec(&delivery).ok().map(Bytes::from)
     }
 
     /// Handles the end of a run of the delivery task. Returns its outcome, unless the event is only

@@ -285,7 +285,7 @@ mod tests {
             idle_check_at: Some(7),
             ..State::default()
         };
-        let record = postcard::to_stdvec(&state).unwrap();
+        let record = postcard::to_vec(&state).unwrap();
         let resumed: State = postcard::from_bytes(&record).unwrap();
         assert_eq!(resumed.deadline(), Some(7));
     }

@@ -33,7 +33,7 @@ pub(super) fn backoff(failures: u32) -> Ms {
 
 impl Outbox {
     pub(super) fn push(&mut self, payload: &impl Serialize) {
-        self.push_encoded(postcard::to_stdvec(payload).expect("writing to a Vec cannot fail"));
+        self.push_encoded(postcard::to_vec(payload).expect("writing to a Vec cannot fail"));
     }
 }
 

@@ -42,7 +42,7 @@ pub(super) fn reconcile(legs: &mut Legs<'_>, running: &[u32]) -> Vec<u32> {
         legs.call.cancel_task(LOAD_TASK);
     } else {
         let load: PromptLoad = (legs.settings.name.to_owned(), prompts);
-        let payload = postcard::to_stdvec(&load).expect("writing to a Vec cannot fail");
+        let payload = postcard::to_vec(&load).expect("writing to a Vec cannot fail");
         let task = Task::new(LOAD_PROMPT, payload).timeout(TIMEOUT);
         legs.call.run_task(LOAD_TASK, task);
     }

@@ -63,7 +63,7 @@ pub(super) fn replace(
         && legs.parties[party_id].sdp.request.is_none();
     stream.is_connecting = is_source && is_unanswered && connects_first;
     if stream.is_connecting {
-        let payload = postcard::to_stdvec(&(legs.settings.name, &stream.spec.urls))
+        let payload = postcard::to_vec(&(legs.settings.name, &stream.spec.urls))
             .expect("writing to a Vec cannot fail");
         let limit = legs.settings.patience + 2 * legs.settings.timeout;
         let task = Task::new(CONNECT_BOT, payload).timeout(limit);

@@ -132,22 +132,22 @@ impl<Redial> Tail<Redial> {
 
 #[cfg(test)]
 mod tests {
-    use postcard::{from_bytes, to_stdvec};
+    use postcard::{from_bytes, to_vec};
 
     use super::*;
 
     #[test]
     fn tail_is_a_bool_until_a_tagged_field_is_set() {
         let mut state = State::default();
-        let plain = to_stdvec(&state).unwrap();
+        let plain = to_vec(&state).unwrap();
         let (tail, positional) = plain.split_last().unwrap();
         assert_eq!(*tail, 0);
 
         state.expects_third_party = true;
-        assert_eq!(to_stdvec(&state).unwrap(), [positional, &[1]].concat());
+        assert_eq!(to_vec(&state).unwrap(), [positional, &[1]].concat());
 
         state.transfers = 7;
-        let extended = to_stdvec(&state).unwrap();
+        let extended = to_vec(&state).unwrap();
         assert_eq!(extended, [positional, &[3, 1, 0, 4, 1, 4, 1, 7]].concat());
         assert_eq!(from_bytes(&extended), Ok(state));
         for cut in 0..extended.len() {

@@ -142,7 +142,7 @@ impl RecordingDelivery {
     ///
     /// # Errors
     /// If the payload is damaged.
-    pub fn decode(payload: &[u8]) -> postcard::Result<Self> {
+    pub fn decode(payload: &[u8]) -> Result<Self, ExtensionError> {
         let (delivery, _) = Self::decode_with_source(payload)?;
         Ok(delivery)
     }

@@ -96,10 +96,10 @@ impl Serialize for AutoRelayed {
             return self.b2bua.serialize(serializer);
         }
 
-        let path = postcard::to_stdvec(&self.media.path).map_err(ser::Error::custom)?;
+        let path = postcard::to_vec(&self.media.path).map_err(ser::Error::custom)?;
         let mut fields = vec![(PATH, ByteBuf::from(path))];
         if let Some(relayed) = &self.media.relayed {
-            let relayed = postcard::to_stdvec(relayed).map_err(ser::Error::custom)?;
+            let relayed = postcard::to_vec(relayed).map_err(ser::Error::custom)?;
             fields.push((RELAYED, relayed.into()));
         }
         (&self.b2bua, fields).serialize(serializer)
@@ -267,7 +267,7 @@ mod tests {
                 context,
                 ..Relayed::default()
             };
-            let bytes = postcard::to_stdvec(&state).unwrap();
+            let bytes = postcard::to_vec(&state).unwrap();
             assert_eq!(
                 postcard::from_bytes::<Relayed>(&bytes).unwrap().context,
                 state.context
@@ -282,7 +282,7 @@ mod tests {
         let golden = include_bytes!("../../../tests/golden/46a28dd8/relay-state.bin");
         let read = postcard::from_bytes::<Relayed>;
         let mut state = Relayed::default();
-        let original = postcard::to_stdvec(&state).unwrap().len();
+        let original = postcard::to_vec(&state).unwrap().len();
         state.context = Some(RelayContext {
             profile: None,
             sibling: vec![7, 1],
@@ -290,7 +290,7 @@ mod tests {
             hold: Some("hold.wav".into()),
             ..RelayContext::default()
         });
-        assert_eq!(postcard::to_stdvec(&state).unwrap(), golden);
+        assert_eq!(postcard::to_vec(&state).unwrap(), golden);
         assert_eq!(read(golden).unwrap().context, state.context);
         for cut in original + 1..golden.len() {
             assert!(read(&golden[..cut]).is_err(), "{cut} bytes");
@@ -302,9 +302,9 @@ mod tests {
 
     #[test]
     fn state_extends_that_of_the_b2bua() {
-        let plain = postcard::to_stdvec(&State::default()).unwrap();
+        let plain = postcard::to_vec(&State::default()).unwrap();
         let mut state: AutoRelayed = postcard::from_bytes(&plain).unwrap();
-        assert_eq!(postcard::to_stdvec(&state).unwrap(), plain);
+        assert_eq!(postcard::to_vec(&state).unwrap(), plain);
 
         let relayed = Relayed {
             request_number: 7,
@@ -314,7 +314,7 @@ mod tests {
             path: MediaPath::Relayed,
             relayed: Some(Box::new(relayed)),
         };
-        let extended = postcard::to_stdvec(&state).unwrap();
+        let extended = postcard::to_vec(&state).unwrap();
         assert_eq!(postcard::from_bytes(&extended), Ok(State::default()));
 
         let media = postcard::from_bytes::<AutoRelayed>(&extended)
@@ -338,8 +338,8 @@ mod tests {
         };
         let hashed = "v=0\r\na=callring-protocol:RTP/SAVP\r\n";
         let text = format!("{hashed}a=callring-recipient:IP6\r\n");
-        let bytes = postcard::to_stdvec(&(CallSide::Caller, text, false)).unwrap();
-        assert_eq!(postcard::to_stdvec(&sdp).unwrap(), bytes);
+        let bytes = postcard::to_vec(&(CallSide::Caller, text, false)).unwrap();
+        assert_eq!(postcard::to_vec(&sdp).unwrap(), bytes);
         assert_eq!(postcard::from_bytes(&bytes), Ok(sdp.clone()));
 
         let mut hasher = siphasher::sip::SipHasher13::new();
@@ -359,7 +359,7 @@ mod tests {
             is_monitored: true,
             ..RelayContext::default()
         };
-        let original = postcard::to_stdvec(&request).unwrap().len();
+        let original = postcard::to_vec(&request).unwrap().len();
         let payload = request.encode(&context);
         let read = |length| RelayRequest::decode(&payload[..length]).map(|(_, context)| context);
         assert_eq!(read(payload.len()), Ok(context));

@@ -283,7 +283,7 @@ impl<'a> StateExtension<'a> {
 
 #[cfg(test)]
 mod tests {
-    use postcard::{from_bytes, to_stdvec};
+    use postcard::{from_bytes, to_vec};
 
     use super::*;
     use crate::remote::party::{Party, PartyId};
@@ -292,15 +292,15 @@ mod tests {
     fn extension_follows_the_positional_layout_and_is_optional() {
         let mut state = State::default();
         state.parties.add(Party::default());
-        let plain = to_stdvec(&state).unwrap();
+        let plain = to_vec(&state).unwrap();
         let (empty_trailer, original) = plain.split_last().unwrap();
         assert_eq!(*empty_trailer, 0);
         let loaded: State = from_bytes(original).unwrap();
-        assert_eq!(to_stdvec(&loaded).unwrap(), plain);
+        assert_eq!(to_vec(&loaded).unwrap(), plain);
 
         state.parties[PartyId::FIRST].outlived_partners.insert(7);
         state.open_recordings.all = vec![OpenRecording::new("message")];
-        let extended = to_stdvec(&state).unwrap();
+        let extended = to_vec(&state).unwrap();
         assert!(extended.starts_with(original));
         let loaded: State = from_bytes(&extended).unwrap();
         assert_eq!(
@@ -315,12 +315,12 @@ mod tests {
         let golden = include_bytes!("../../../tests/golden/46a28dd8/webhook-state.bin");
         let mut state = State::default();
         state.parties.add(Party::default());
-        let original = to_stdvec(&state).unwrap().len() - 1;
+        let original = to_vec(&state).unwrap().len() - 1;
         state.parties[PartyId::FIRST].outlived_partners.insert(7);
         state.open_recordings.all = vec![OpenRecording::new("message")];
-        assert_eq!(to_stdvec(&state).unwrap(), golden);
+        assert_eq!(to_vec(&state).unwrap(), golden);
         let loaded: State = from_bytes(golden).unwrap();
-        assert_eq!(to_stdvec(&loaded).unwrap(), golden);
+        assert_eq!(to_vec(&loaded).unwrap(), golden);
         for cut in original + 1..golden.len() {
             assert!(from_bytes::<State>(&golden[..cut]).is_err(), "{cut} bytes");
         }

@@ -39,7 +39,7 @@ impl Post {
     /// Serialises this as a task payload.
     #[must_use]
     pub fn payload(&self) -> Bytes {
-        postcard::to_stdvec(self)
+        postcard::to_vec(self)
             .expect("writing to a Vec cannot fail")
             .into()
     }

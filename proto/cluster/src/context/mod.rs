@@ -796,7 +796,7 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
 
     /// Returns the *arbiters* for `position`: the members that the ring assigns to it, which decide
     /// who serves a new INVITE.
-    pub(crate) fn arbiters_at(&self, position: u64) -> SmallVec<[MemberId; 4]> {
+    pub(crate) fn arbiters_at(&self, position: u64) -> SmallVec<MemberId, 4> {
         self.view().holders(position, self.policy.copies)
     }
 

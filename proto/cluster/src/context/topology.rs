@@ -194,7 +194,7 @@ impl Topology {
         key: CallId,
         count: usize,
         avoid: impl Fn(MemberId) -> bool,
-    ) -> SmallVec<[MemberId; 4]> {
+    ) -> SmallVec<MemberId, 4> {
         if !key.is_name() {
             return self.view.replicas(key.position, count, avoid, self.me);
         }

@@ -28,7 +28,7 @@ use crate::message_queue::MessageQueue;
 use crate::wire::Members;
 
 /// Some of the members that a lookup queries.
-pub(super) type MemberList = SmallVec<[MemberId; 6]>;
+pub(super) type MemberList = SmallVec<MemberId, 6>;
 
 /// The phase of a lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,7 +94,7 @@ pub(super) struct Lookup {
     /// The ballot whose owner a replica has reported as silent.
     pub(super) reported_silent: Option<Ballot>,
     /// Members that turned out neither to own the call nor to be able to take it over.
-    pub(super) excluded: SmallVec<[MemberId; 4]>,
+    pub(super) excluded: SmallVec<MemberId, 4>,
     /// The messages that wait for the owner, or have been relayed and may need resending.
     pub(super) queue: MessageQueue,
     /// When the queued messages began to wait.

@@ -32,7 +32,7 @@ impl Membership {
         report.truncate(REPORTED_MAX);
 
         if !report.is_empty() {
-            let body = postcard::to_stdvec(&report).expect("writing to a Vec cannot fail");
+            let body = postcard::to_vec(&report).expect("writing to a Vec cannot fail");
             let bytes = datagram(KIND_ABSENTEES, &body);
             self.outbox.sends.push((to.addr, bytes));
         }

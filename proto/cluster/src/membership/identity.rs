@@ -80,7 +80,7 @@ impl foca::Identity for Identity {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DecodeError {
     #[error("not a gossip message: {0}")]
-    Malformed(#[from] postcard::Error),
+    Malformed(#[from] <PostcardCodec as foca::Codec<Identity>>::Error),
     #[error("a member's name must have 1 to {NAME_BYTES_MAX} bytes")]
     BadName,
 }

@@ -271,7 +271,7 @@ fn graceful_leave_is_distinct_from_a_crash() {
 fn spoofed_and_malformed_gossip_is_rejected() {
     let mut net = GossipNetwork::joined(3, MembershipConfig::lan(), 1);
     let victim = net.nodes[1].membership.as_ref().unwrap().identity().clone();
-    let leaving = datagram(KIND_LEAVING, &postcard::to_stdvec(&victim).unwrap());
+    let leaving = datagram(KIND_LEAVING, &postcard::to_vec(&victim).unwrap());
     let noise = [
         &b""[..],
         b"\x01",

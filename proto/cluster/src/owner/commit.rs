@@ -95,7 +95,7 @@ struct MemberAck {
 
 /// The latest ack of each member.
 #[derive(Debug, Default)]
-pub(crate) struct Acks(SmallVec<[MemberAck; 2]>);
+pub(crate) struct Acks(SmallVec<MemberAck, 2>);
 
 impl Acks {
     fn get(&self, member: MemberId) -> Option<&MemberAck> {

@@ -69,12 +69,12 @@ pub(crate) struct PendingClaim {
     /// The members that have been sent the claim.
     asked: Members,
     /// The transmissions whose ping may not have been echoed yet. They are not repeated until then.
-    in_flight: SmallVec<[Transmission; 4]>,
+    in_flight: SmallVec<Transmission, 4>,
     retransmit_at: Instant,
     /// The members that have promised.
     promised_by: Members,
     /// Members that promised with a release mark in place of a record (rule 13).
-    released: SmallVec<[ReleasedReplica; 2]>,
+    released: SmallVec<ReleasedReplica, 2>,
     /// Members that promised with a record, and so have a replica.
     holders: Members,
     /// Ask all members, because a newer record than the local replica may be anywhere.

@@ -68,7 +68,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
             .collect();
 
         for key in lacking {
-            self.notify_arbiters(key, Some(&Arbiters::from_slice(&[member])), now);
+            self.notify_arbiters(key, Some(&Arbiters::from(&[member])), now);
         }
     }
 

@@ -52,7 +52,7 @@ pub(super) struct Absence {
     /// When the witnesses were last queried.
     asked_at: Option<Instant>,
     /// The latest reply of each witness.
-    replies: SmallVec<[WitnessReply; WITNESSES]>,
+    replies: SmallVec<WitnessReply, WITNESSES>,
 }
 
 impl Absence {

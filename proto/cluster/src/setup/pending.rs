@@ -29,7 +29,7 @@ use crate::wire::{Reservation, ReservationResult};
 const WITHDRAWAL_WAITS_MAX: u8 = 5;
 
 /// The arbiters of a reservation, in order of precedence.
-pub(super) type Arbiters = SmallVec<[MemberId; 4]>;
+pub(super) type Arbiters = SmallVec<MemberId, 4>;
 
 /// An arbiter that holds the reservation of a competing call for the same transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -471,7 +471,7 @@ impl<HeldOutput> SetupHandler<'_, HeldOutput> {
     pub(super) fn on_abstention(&mut self, from: MemberId, abstention: &Abstention, now: Instant) {
         for key in &abstention.calls {
             if self.setup.note_abstention(*key, from) {
-                self.notify_arbiters(*key, Some(&Arbiters::from_slice(&[from])), now);
+                self.notify_arbiters(*key, Some(&Arbiters::from(&[from])), now);
                 self.advance_reservation(*key, now);
             }
         }

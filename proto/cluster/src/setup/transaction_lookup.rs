@@ -36,7 +36,7 @@ struct PendingQuery {
     /// The arbiters that have yet to reply.
     waiting: Arbiters,
     /// The requests that wait for the result.
-    messages: SmallVec<[RelayPayload; 1]>,
+    messages: SmallVec<RelayPayload, 1>,
     since: Instant,
     asked_at: Instant,
 }

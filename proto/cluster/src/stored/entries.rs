@@ -34,7 +34,7 @@ pub type Key = [u8; 16];
 pub type Change = (Key, Option<Vec<u8>>);
 
 fn encode(time: Duration, value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(&(FORMAT, time, value)).expect("writing to a Vec cannot fail")
+    postcard::to_vec(&(FORMAT, time, value)).expect("writing to a Vec cannot fail")
 }
 
 /// Returns the time, the value, and the bytes after it.

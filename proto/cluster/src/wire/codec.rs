@@ -9,6 +9,7 @@
 //! ```
 
 use bytes::{Bytes, BytesMut};
+use callring_base::extension::{PostcardError, append};
 use callring_base::limits::FRAME_BYTES_MAX;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -81,7 +82,7 @@ pub enum DecodeError {
         /// Kind of the frame.
         kind: u8,
         /// The underlying error.
-        source: postcard::Error,
+        source: PostcardError,
     },
 }
 
@@ -129,7 +130,7 @@ fn write<T: Serialize>(address: Address, kind: u8, body: &T) -> Bytes {
     out.extend_from_slice(&address.to_shard.to_be_bytes());
     out.extend_from_slice(&[0; 4]);
 
-    let mut out = postcard::to_extend(body, out).expect("writing to a Vec cannot fail");
+    append(body, &mut out);
 
     // The length is known only now.
     let length = u32::try_from(out.len().saturating_sub(HEADER_BYTES)).unwrap_or(u32::MAX);

@@ -63,7 +63,7 @@ impl Forwarded {
 
     /// Builds the `Relay` that carries it. `hops`, `shard` and `request_id` are not used.
     pub(crate) fn to_frame(&self) -> Frame {
-        let head = postcard::to_stdvec(&(self.to, self.is_silent));
+        let head = postcard::to_vec(&(self.to, self.is_silent));
         let mut body = head.expect("writing to a Vec cannot fail");
         body.extend_from_slice(&self.bytes);
 

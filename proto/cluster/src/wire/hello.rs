@@ -9,6 +9,7 @@
 
 use std::net::SocketAddr;
 
+use callring_base::extension::append;
 use callring_base::ids::Incarnation;
 use serde::{Deserialize, Serialize};
 
@@ -108,7 +109,7 @@ impl Greeting {
         out.extend_from_slice(&MAGIC);
         out.extend_from_slice(&[HELLO_FORMAT, 0, 0]);
 
-        let mut out = postcard::to_extend(self, out).expect("writing to a Vec cannot fail");
+        append(self, &mut out);
         let length = u16::try_from(out.len().saturating_sub(HELLO_HEAD_BYTES)).unwrap_or(u16::MAX);
         if let Some(field) = out.get_mut(LENGTH_OFFSET..HELLO_HEAD_BYTES) {
             field.copy_from_slice(&length.to_be_bytes());

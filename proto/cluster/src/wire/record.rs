@@ -11,7 +11,7 @@ use smallvec::SmallVec;
 pub(crate) const PLACEHOLDER_OWNER: MemberId = MemberId::DARK;
 
 /// The replicas of a record, excluding the owner.
-pub type Members = SmallVec<[MemberId; 2]>;
+pub type Members = SmallVec<MemberId, 2>;
 
 /// The highest local CSeq number that the current owner may use (PROTOCOL.md rule 23).
 pub type Lease = u32;

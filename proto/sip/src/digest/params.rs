@@ -11,7 +11,7 @@ const FIELDS_MAX: usize = 32;
 /// Parameter names and values. Quotes are stripped but escapes are kept, so that both sides hash
 /// the same bytes (RFC 7616 3.3).
 #[derive(Debug)]
-pub(super) struct DigestParams<'a>(SmallVec<[(&'a str, &'a str); 12]>);
+pub(super) struct DigestParams<'a>(SmallVec<(&'a str, &'a str), 12>);
 
 impl<'a> DigestParams<'a> {
     /// Returns `None` if the scheme is not `Digest`, or a parameter is malformed or duplicated.

@@ -93,7 +93,7 @@ impl<M: Debug + PartialEq, S: Debug + PartialEq + Serialize + DeserializeOwned> 
             for reliable in [false, true] {
                 let mut machine = (self.machine)(reliable, state);
                 (self.on_timeout)(&mut machine, fired, &mut Vec::new());
-                let record = postcard::to_stdvec(&(self.snapshot)(&machine, taken)).unwrap();
+                let record = postcard::to_vec(&(self.snapshot)(&machine, taken)).unwrap();
                 let snapshot = postcard::from_bytes(&record).unwrap();
                 let successor = (self.restore)(&snapshot, elsewhere);
                 assert_eq!(left(&successor, elsewhere), left(&machine, taken));

@@ -25,7 +25,7 @@ pub struct RequestBuilder<'a> {
     call_id: Option<Cow<'a, str>>,
     cseq: Option<u32>,
     max_forwards: u8,
-    routes: SmallVec<[Cow<'a, str>; 4]>,
+    routes: SmallVec<Cow<'a, str>, 4>,
     extra: ExtraContent<'a>,
 }
 

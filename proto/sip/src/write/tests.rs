@@ -106,7 +106,7 @@ fn request_round_trips_through_the_parser() {
     assert_eq!(bye.values(HeaderName::Route).count(), 2);
     assert_eq!(bye.header_named("x-a"), Some("b"));
     assert_eq!(bye.bytes(), &bytes);
-    let record = postcard::to_allocvec(&bye).unwrap();
+    let record = postcard::to_vec(&bye).unwrap();
     assert_eq!(postcard::from_bytes::<Message>(&record).unwrap(), bye);
 }
 

@@ -196,7 +196,7 @@ fn identity_assertion(
     let tag = request.from_tag();
     let cseq = request.cseq_number();
     let covered = (flow.id()?, &aor, call_id, tag, cseq);
-    let seal = sealer.fingerprint(&[b"vouched", &postcard::to_stdvec(&covered).ok()?]);
+    let seal = sealer.fingerprint(&[b"vouched", &postcard::to_vec(&covered).ok()?]);
 
     let (_, realm) = aor.rsplit_once('@')?;
     let value = format!("Digest realm=\"{realm}\", vouched={seal:x}");

@@ -37,7 +37,7 @@ pub(crate) struct SendBudget {
     /// How many 2xx have been sent outside the budget.
     success_sends: u8,
     /// Hashes of the messages sent so far. `last_sent` is the time of the latest.
-    sent: SmallVec<[u64; FIRST_SENDS_MAX]>,
+    sent: SmallVec<u64, FIRST_SENDS_MAX>,
     last_sent: Option<Instant>,
 }
 

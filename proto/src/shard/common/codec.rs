@@ -1,17 +1,17 @@
 //! The postcard encoding of signals and of the states of named records.
 
 use bytes::Bytes;
+use callring_base::extension::with_prefix;
 use serde::{Deserialize, Serialize};
 
 /// Encodes a value.
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("writing to a Vec cannot fail")
+    postcard::to_vec(value).expect("writing to a Vec cannot fail")
 }
 
 /// Encodes the body of a signal, after the `prefix` that identifies its kind.
 pub(crate) fn encode_signal(prefix: &[u8], value: &impl Serialize) -> Bytes {
-    let body = postcard::to_extend(value, prefix.to_vec());
-    body.expect("writing to a Vec cannot fail").into()
+    with_prefix(prefix, value).into()
 }
 
 /// Decodes the state of a named record of this `kind`, or the first fields of that state.

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use callring_base::error::OriginateError;
+use callring_base::extension::with_prefix;
 use callring_base::ids::{CallId, KINDS};
 use callring_base::limits::{HELD_OUTPUTS_PER_CALL_MAX, ORIGINATE_BYTES_MAX};
 use callring_base::time::Instant;
@@ -160,9 +161,7 @@ pub(crate) fn encode_request(
         ticket,
         payload,
     };
-    let body = postcard::to_extend(&request, RelayPayload::ORIGINATE.to_vec())
-        .map_err(|error| OriginateError::Rejected(error.to_string()))?;
-    Ok(body.into())
+    Ok(with_prefix(RelayPayload::ORIGINATE, &request).into())
 }
 
 /// Checks that this member may claim the key of an originate request whose call does not exist yet.

@@ -7,6 +7,7 @@
 //! those that it does not have and those that were hung up. The application's state is not merged.
 
 use bytes::Bytes;
+use callring_base::extension::with_prefix;
 use callring_base::flow::Flow;
 use callring_base::ids::{Ballot, CallId};
 use callring_base::limits::LEGS_PER_CALL_MAX;
@@ -87,9 +88,8 @@ impl SupersededLegs {
 
     /// Reports the legs of a local record that the ballot `winner` has superseded.
     pub(crate) fn report(cx: &mut ShardContext, former: &Record, winner: Ballot, now: Instant) {
-        let head = wire::RelayPayload::SUPERSEDED.to_vec();
-        let body = Self::of(former, now).and_then(|legs| postcard::to_extend(&legs, head).ok());
-        if let Some(body) = body {
+        if let Some(legs) = Self::of(former, now) {
+            let body = with_prefix(wire::RelayPayload::SUPERSEDED, &legs);
             let message = cx.signal_message(NO_REPLY, body.into());
             cx.cluster
                 .routing()

@@ -4,9 +4,10 @@
 //! The entry's name is Base64. It has the serialised fields of [`Accounting`], then the lost legs
 //! as an optional section, then extension fields.
 
-use callring_base::extension::{ExtensionError, Extensions, Suffix, Tag};
+use callring_base::extension::{ExtensionError, Extensions, PostcardError, Suffix, Tag};
 use callring_sip::effect::LegId;
 use data_encoding::BASE64_NOPAD;
+use serde::de::Error as _;
 
 use crate::shard::call_state::Accounting;
 use crate::shard::common::codec;
@@ -40,7 +41,7 @@ pub(super) fn take_from(
 
     let bytes = BASE64_NOPAD
         .decode(text.as_bytes())
-        .map_err(|_| postcard::Error::DeserializeBadEncoding)?;
+        .map_err(|_| PostcardError::custom("invalid Base64"))?;
     let (mut accounting, mut suffix) = Suffix::split::<Accounting>(&bytes)?;
     accounting.lost_legs = suffix.section()?.unwrap_or_default();
     accounting.transfers = suffix.finish()?.get(TRANSFERS_TAG)?;

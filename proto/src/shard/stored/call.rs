@@ -11,7 +11,7 @@
 
 use bytes::Bytes;
 use callring_app::{Apps, TimerId};
-use callring_base::extension::{ExtensionError, Suffix};
+use callring_base::extension::{ExtensionError, Suffix, append};
 use callring_base::time::{Duration, Instant, millis};
 use callring_cluster::wire::strip_envelope;
 use callring_sip::call::OtherLegsSnapshot;
@@ -156,11 +156,10 @@ impl StateError {
 
 /// Encodes a call as its record's state. `app_state` is from [`ActiveCall::app_state`].
 pub(crate) fn encode_call(call: &ActiveCall, app_state: Vec<u8>, now: Instant) -> Bytes {
-    let mut out = Vec::with_capacity(2 * UNCOMPRESSED_BYTES_MAX);
-    out.push(UNCOMPRESSED_VERSION);
-    let written = postcard::to_extend(&StateV2::of(call, app_state, now), out)
-        .and_then(|out| append_sections(call, out))
-        .expect("writing to a Vec cannot fail");
+    let mut written = Vec::with_capacity(2 * UNCOMPRESSED_BYTES_MAX);
+    written.push(UNCOMPRESSED_VERSION);
+    append(&StateV2::of(call, app_state, now), &mut written);
+    append_sections(call, &mut written);
 
     // No spare capacity: the buffer is kept for the whole call.
     let is_compressed = call.is_lasting() || written.len() > UNCOMPRESSED_BYTES_MAX;
@@ -171,20 +170,18 @@ pub(crate) fn encode_call(call: &ActiveCall, app_state: Vec<u8>, now: Instant) -
     })
 }
 
-fn append_sections(call: &ActiveCall, out: Vec<u8>) -> postcard::Result<Vec<u8>> {
+fn append_sections(call: &ActiveCall, out: &mut Vec<u8>) {
     let invites: PendingInvites = call
         .sip
         .legs()
         .filter_map(|(id, leg)| Some((id, leg.dial_snapshot()?)))
         .collect();
     match (&call.user, &call.lingering) {
-        (None, None) if invites.is_empty() => Ok(out),
-        (None, None) => postcard::to_extend(&invites, out),
-        (Some(user), None) => postcard::to_extend(&(invites, user), out),
-        (Some(user), Some(lingering)) => postcard::to_extend(&(invites, user, lingering), out),
-        (None, Some(lingering)) => {
-            postcard::to_extend(&(invites, (LegId::FIRST, ""), lingering), out)
-        }
+        (None, None) if invites.is_empty() => {}
+        (None, None) => append(&invites, out),
+        (Some(user), None) => append(&(invites, user), out),
+        (Some(user), Some(lingering)) => append(&(invites, user, lingering), out),
+        (None, Some(lingering)) => append(&(invites, (LegId::FIRST, ""), lingering), out),
     }
 }
 
@@ -290,8 +287,8 @@ mod tests {
             ..Lingering::default()
         };
         let sections = (PendingInvites::new(), &user, &lingering);
-        assert_eq!(postcard::to_stdvec(&sections).unwrap(), SECTIONS);
-        let after_user = 1 + postcard::to_stdvec(&user).unwrap().len();
+        assert_eq!(postcard::to_vec(&sections).unwrap(), SECTIONS);
+        let after_user = 1 + postcard::to_vec(&user).unwrap().len();
         for cut in 0..SECTIONS.len() {
             let is_boundary = [0, 1, after_user].contains(&cut);
             assert_eq!(read(&SECTIONS[..cut]).is_ok(), is_boundary, "{cut} bytes");

@@ -72,7 +72,7 @@ impl Line {
 
     /// Returns the utterances that end during this audio.
     fn send(&mut self, audio: &[i16]) -> Vec<Vec<i16>> {
-        let frames = audio.chunks_exact(160);
+        let frames = audio.as_chunks::<160>().0.iter();
         frames.filter_map(|frame| self.tick(Some(frame))).collect()
     }
 

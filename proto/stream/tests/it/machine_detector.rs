@@ -13,11 +13,16 @@ fn detect(parts: &[Vec<i16>]) -> (Finding, u64) {
     });
 
     let audio = [parts.concat(), silence(10_000)].concat();
-    let mut findings = audio.chunks_exact(160).zip(1..).map(|(frame, slot)| {
-        let now = u64::from(slot) * 20;
-        detector.on_packet(&packet(slot, frame.iter().copied()), 96, now);
-        (detector.on_tick(now), now)
-    });
+    let mut findings = audio
+        .as_chunks::<160>()
+        .0
+        .iter()
+        .zip(1..)
+        .map(|(frame, slot)| {
+            let now = u64::from(slot) * 20;
+            detector.on_packet(&packet(slot, frame.iter().copied()), 96, now);
+            (detector.on_tick(now), now)
+        });
     let is_final = |finding| !matches!(finding, Finding::Undecided | Finding::Greeting);
     findings.find(|(finding, _)| is_final(*finding)).unwrap()
 }

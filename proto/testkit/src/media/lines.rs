@@ -105,7 +105,7 @@ impl MediaEngines {
 
         let result = result.or_else(|| step.execute(&request.step));
         let response = MediaResponse {
-            memo: postcard::to_stdvec(&step.memo).expect("plain data"),
+            memo: postcard::to_vec(&step.memo).expect("plain data"),
             result: result.unwrap_or_else(|| StepResult::Refused("the leg has no audio".into())),
         };
         if is_cached {

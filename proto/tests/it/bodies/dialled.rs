@@ -304,7 +304,7 @@ impl<'a> OutgoingCallDriver<'a> {
 
     fn round_trip(&self) -> SipCall {
         let snapshots = Self::snapshots(&self.call, self.now);
-        let bytes = postcard::to_stdvec(&snapshots).expect("plain data");
+        let bytes = postcard::to_vec(&snapshots).expect("plain data");
         let read: (LegSnapshot, LegSnapshotExt, OtherLegsSnapshot) =
             postcard::from_bytes(&bytes).expect("a valid snapshot");
         assert_eq!(read, snapshots);

@@ -283,7 +283,7 @@ impl<'a> IncomingLegDriver<'a> {
             self.call.snapshot(self.now),
             self.call.extra_snapshot(self.now),
         );
-        let bytes = postcard::to_stdvec(&snapshots).expect("plain data");
+        let bytes = postcard::to_vec(&snapshots).expect("plain data");
         let read: (LegSnapshot, LegSnapshotExt) =
             postcard::from_bytes(&bytes).expect("the snapshot decodes");
         assert_eq!(read, snapshots, "after {:?}", self.log);

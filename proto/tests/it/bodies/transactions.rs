@@ -33,7 +33,7 @@ enum Machine {
 }
 
 fn round_trip<I: Serialize + DeserializeOwned>(snapshot: &I) -> I {
-    let bytes = postcard::to_stdvec(snapshot).expect("plain data");
+    let bytes = postcard::to_vec(snapshot).expect("plain data");
     postcard::from_bytes(&bytes).expect("valid input")
 }
 

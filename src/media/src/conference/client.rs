@@ -13,7 +13,6 @@
 //! An *exit* is the report that a leg has left. The room's host replies whether the room has ended
 //! with it, and [`leave`] returns that to the call.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -283,7 +282,7 @@ async fn must_move(streams: &Streams, node: &Node, app: &str, room: &str) -> boo
 }
 
 /// Signals the calls of a room at this member whenever the room must move.
-pub(super) async fn rebalance(streams: Arc<Streams>, key: RoomKey) -> Infallible {
+pub(super) async fn rebalance(streams: Arc<Streams>, key: RoomKey) -> ! {
     let mut evacuation = streams.rooms.evacuation.subscribe();
     loop {
         // The start of an evacuation cuts this wait short. From then on, any step moves a seat to
@@ -393,8 +392,8 @@ pub(crate) async fn leave(streams: Arc<Streams>, run: TaskRun) -> Result<Vec<u8>
         let has_waited = waits > 0;
         let replies = report_exit(&streams, node, run.key, &exit, has_waited).await;
         match replies.outcome {
-            ExitOutcome::Ended(ids) => return Ok(postcard::to_stdvec(&ids)?),
-            ExitOutcome::Continues => return Ok(postcard::to_stdvec(&Vec::<u64>::new())?),
+            ExitOutcome::Ended(ids) => return Ok(postcard::to_vec(&ids)?),
+            ExitOutcome::Continues => return Ok(postcard::to_vec(&Vec::<u64>::new())?),
             ExitOutcome::Unknown => {}
         }
 
@@ -410,5 +409,5 @@ pub(crate) async fn leave(streams: Arc<Streams>, run: TaskRun) -> Result<Vec<u8>
         0 => Vec::new(),
         id => vec![id],
     };
-    Ok(postcard::to_stdvec(&ids)?)
+    Ok(postcard::to_vec(&ids)?)
 }

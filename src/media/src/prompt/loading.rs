@@ -130,5 +130,5 @@ pub(crate) async fn await_any(
         app.prompt_failed(run.key, &display_name(&app.config, &names[index]), reason);
     }
 
-    Ok(postcard::to_stdvec(&(index, result.map(drop)))?)
+    Ok(postcard::to_vec(&(index, result.map(drop)))?)
 }

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use callring_proto::base::extension::with_prefix;
 use callring_proto::base::ids::NodeId;
 use callring_proto::cluster::view::{Role, View};
 use callring_runtime::util::{locked, spawn};
@@ -95,7 +96,7 @@ impl Spools {
                 Ok(request) => spools.local.execute(request).await,
                 Err(error) => Err(format!("cannot parse the request: {error}")),
             };
-            let response = postcard::to_stdvec(&outcome).expect("writing to a Vec cannot fail");
+            let response = postcard::to_vec(&outcome).expect("writing to a Vec cannot fail");
             response.into()
         })
     }
@@ -111,8 +112,7 @@ impl Spools {
                 Request::Read { .. } => self.reads.acquire().await.ok(),
                 _ => None,
             };
-            let request = postcard::to_extend(&request, REQUEST_PREFIX.to_vec());
-            let request = request.expect("writing to a Vec cannot fail");
+            let request = with_prefix(REQUEST_PREFIX, &request);
             match node.query_member(member, request.into()).await {
                 Ok(response) => postcard::from_bytes(&response)
                     .unwrap_or_else(|error| Err(format!("cannot parse the response: {error}"))),

@@ -204,5 +204,5 @@ pub(crate) async fn connect_early(
         Ok::<(), String>(())
     };
 
-    Ok(postcard::to_stdvec(&connect.await)?)
+    Ok(postcard::to_vec(&connect.await)?)
 }

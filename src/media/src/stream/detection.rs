@@ -1,7 +1,6 @@
 //! Runs the audio stream that detects a machine, at the member that has the stream's RTP socket
 //! (SIP.md S12.4). The result is reported as the stream's end.
 
-use std::convert::Infallible;
 use std::net::UdpSocket;
 use std::sync::Arc;
 
@@ -37,7 +36,7 @@ pub(super) async fn run(
     socket: UdpSocket,
     mut options: DetectionOptions,
     mut ticks: Ticks,
-) -> Result<Infallible, Release> {
+) -> Result<!, Release> {
     options.is_renewed |= stream.params.resumes.is_some();
     let mut detector = MachineDetector::new(Thresholds {
         speech_ms: options.speech_ms,

@@ -9,7 +9,6 @@
 //! After audio may have been lost, the endpointer *settles*: it discards speech until the next
 //! pause, so that a fragment of an utterance does not become the result.
 
-use std::convert::Infallible;
 use std::net::UdpSocket;
 use std::sync::Arc;
 
@@ -77,7 +76,7 @@ impl RecognitionTask {
     }
 
     /// Runs until the call no longer uses the stream.
-    pub(super) async fn run(mut self, mut ticks: Ticks) -> Result<Infallible, Release> {
+    pub(super) async fn run(mut self, mut ticks: Ticks) -> Result<!, Release> {
         loop {
             tokio::select! {
                 () = ticks.next() => {}

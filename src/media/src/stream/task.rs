@@ -6,7 +6,6 @@
 //! through [`StreamTask::next_input`]. That returns a [`Release`] as its error once the call no
 //! longer uses the stream, which ends the task.
 
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::mem::MaybeUninit;
 use std::pin::pin;
@@ -99,7 +98,7 @@ impl StreamTask {
     }
 
     /// Runs until the call no longer uses the stream.
-    pub(super) async fn run(mut self) -> Result<Infallible, Release> {
+    pub(super) async fn run(mut self) -> Result<!, Release> {
         // Wait for the call's first update, which follows the attachment of the stream to the
         // engine. Connecting earlier could end a conversation that the call still uses, because a
         // bot may close the call's previous connection as soon as it gets a new one.

@@ -195,7 +195,7 @@ impl MediaRunner {
         memo.streams = stored_streams;
         memo.recorders = step.recorders.finish(&memo.table).await;
 
-        let memo = memo.encode()?;
+        let memo = memo.encode();
         Ok(MediaResponse { memo, result }.encode(report))
     }
 

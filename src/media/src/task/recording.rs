@@ -112,7 +112,7 @@ impl RecordingUploader {
         };
 
         let duration_ms = u32::try_from(pcm::duration_ms(bytes, format.channels))?;
-        Ok(postcard::to_stdvec(&duration_ms)?)
+        Ok(postcard::to_vec(&duration_ms)?)
     }
 
     fn app(&self, delivery: &RecordingDelivery) -> Result<&RemoteApp, BoxError> {

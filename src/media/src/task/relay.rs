@@ -17,6 +17,7 @@ use callring_apps::b2bua::media_relay::{
 };
 use callring_apps::media_commands::{MediaResponse, RINGING, StepResult};
 use callring_proto::app::TaskRun;
+use callring_proto::base::extension::{ExtensionError, to_vec};
 use callring_runtime::service_errors::{Service, ServiceErrors, ServiceKind};
 use callring_runtime::tasks::Tasks;
 use callring_runtime::util::locked;
@@ -205,7 +206,11 @@ impl HoldPlayer {
     }
 }
 
-async fn run(engines: Engines, hold: Arc<HoldPlayer>, run: TaskRun) -> postcard::Result<Vec<u8>> {
+async fn run(
+    engines: Engines,
+    hold: Arc<HoldPlayer>,
+    run: TaskRun,
+) -> Result<Vec<u8>, ExtensionError> {
     let (request, context) = RelayRequest::decode(&run.task.payload)?;
     let sibling = RelayMemo::decode(&context.sibling)?;
 
@@ -218,10 +223,10 @@ async fn run(engines: Engines, hold: Arc<HoldPlayer>, run: TaskRun) -> postcard:
     };
     let Some(Executed { mut memo, result }) = executed else {
         // No engine has taken the new session, so there is no memo to return.
-        return postcard::to_stdvec(&MediaResponse {
+        return Ok(to_vec(&MediaResponse {
             memo: Vec::new(),
             result: StepResult::Lost,
-        });
+        }));
     };
 
     if result.is_ok()
@@ -262,10 +267,8 @@ async fn run(engines: Engines, hold: Arc<HoldPlayer>, run: TaskRun) -> postcard:
         branch.has_tag |= sdp.by == CallSide::Callee;
     }
 
-    postcard::to_stdvec(&MediaResponse {
-        memo: memo.encode()?,
-        result,
-    })
+    let memo = memo.encode();
+    Ok(to_vec(&MediaResponse { memo, result }))
 }
 
 /// Executes the first request of a session on the first engine that is not full. Returns `None` if

@@ -142,8 +142,7 @@ mod tests {
             (&TLS13, HandshakeKind::Resumed),
             (&TLS12, HandshakeKind::Full),
         ] {
-            let provider = Arc::new(rustls::crypto::ring::default_provider());
-            let client = ClientConfig::builder_with_provider(provider)
+            let client = ClientConfig::builder_with_provider(crate::util::tls::provider())
                 .with_protocol_versions(&[version])
                 .unwrap()
                 .with_root_certificates(roots.clone())

@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use callring_proto::base::tls_failure::TlsFailure;
 use callring_proto::sip::locator::Sealer;
 use rustls::client::ResolvesClientCert;
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ClientHello, NoClientAuth, ResolvesServerCert, WebPkiClientVerifier};
@@ -24,6 +24,7 @@ use webpki::KeyUsage;
 
 use super::tickets::SessionTickets;
 use crate::config::{SipCertificate, StartError};
+use crate::util::tls::provider;
 use crate::util::validity::{expiry, out_of_date, permits};
 use crate::util::{pem, read_locked, write_locked};
 
@@ -196,7 +197,7 @@ pub(super) fn acceptor(
         return Err(unusable("a TLS listener needs a certificate".into()));
     }
 
-    let provider = Arc::new(ring::default_provider());
+    let provider = provider();
     let verifier: Arc<dyn ClientCertVerifier> = match clients {
         Some(ca_pem) => verifier(ca_pem, &provider).map_err(unusable)?,
         None => Arc::new(NoClientAuth),
@@ -222,8 +223,7 @@ pub(super) fn connector(
     host: &str,
 ) -> Result<TlsConnector, String> {
     let roots = crate::http::system_roots()?;
-    let provider = Arc::new(ring::default_provider());
-    let config = ClientConfig::builder_with_provider(provider)
+    let config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13, &TLS12])
         .map_err(|error| error.to_string())?
         .with_root_certificates(roots);

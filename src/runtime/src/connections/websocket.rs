@@ -71,7 +71,6 @@ impl SipWebSocket {
         };
 
         let mut has_origin = false;
-        #[expect(clippy::result_large_err, reason = "tungstenite's signature")]
         let callback = |request: &Request, mut response: Response| {
             has_origin = request.headers().contains_key(header::ORIGIN);
             if let Err((status, reason)) = check_upgrade(request, policy) {

@@ -37,6 +37,7 @@ use super::error::{HttpError, broken, connect_error, tls_error};
 use super::proxy::Proxy;
 use super::settings::{HttpSettings, SharedHttpSettings};
 use super::url::{Origin, Url};
+use crate::util::tls::provider;
 use crate::util::{Stream, locked, pem, spawn};
 
 /// The maximum number of idle connections.
@@ -504,8 +505,7 @@ pub(crate) fn tls_config_for(ca_pem: Option<&[u8]>) -> Result<Arc<ClientConfig>,
 }
 
 fn tls_config(roots: RootCertStore) -> Result<Arc<ClientConfig>, String> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = ClientConfig::builder_with_provider(provider)
+    let config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?
         .with_root_certificates(roots);

@@ -54,7 +54,10 @@ impl ProxyRule {
         // hyper-util parses a proxy's URL only as part of a matcher, so one is built and queried.
         let parse = || {
             let any = hyper::Uri::from_static("http://example.com/");
-            let parsed = Matcher::builder().all(url.trim()).build().intercept(&any)?;
+            let parsed = Matcher::builder()
+                .all(url.trim())
+                .build_lossy()
+                .intercept(&any)?;
             let Url { origin, .. } = parsed.uri().to_string().parse().ok()?;
             let authorization = parsed.basic_auth().cloned();
             if origin.secure {
@@ -71,7 +74,7 @@ impl ProxyRule {
         Some(Self {
             proxy: parse().ok_or_else(|| format!("{variable} is not usable: {expected}")),
             // Only this matcher's exemptions are used, so its proxy is a placeholder.
-            matcher: Matcher::builder().all("proxy").no(exempt).build(),
+            matcher: Matcher::builder().all("proxy").no(exempt).build_lossy(),
         })
     }
 

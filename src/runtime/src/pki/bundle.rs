@@ -66,8 +66,7 @@ impl CredentialBundle {
     /// process, so a bundle cannot be replayed to another one.
     pub(super) fn statement(&self, boot: u32) -> Vec<u8> {
         let files = [&self.ca_pem, &self.cert_pem, &self.secrets, &self.revoked];
-        postcard::to_stdvec(&("callring parcel", boot, files))
-            .expect("writing to a Vec cannot fail")
+        postcard::to_vec(&("callring parcel", boot, files)).expect("writing to a Vec cannot fail")
     }
 
     /// Installs the bundle in the directory of the running node `name`, if a CA trusted there

@@ -55,7 +55,7 @@ impl Authority {
     /// Returns the bytes that the CA signs for a generation.
     fn statement(&self, secrets: &str, generation: u64) -> Vec<u8> {
         let statement = ("callring key generation", generation, &self.ca_pem, secrets);
-        postcard::to_stdvec(&statement).expect("writing to a Vec cannot fail")
+        postcard::to_vec(&statement).expect("writing to a Vec cannot fail")
     }
 
     /// Writes `secrets` as the next generation.

@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use callring_proto::sip::locator::SealKeys;
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use rustls::sign::CertifiedKey;
@@ -21,6 +20,7 @@ use super::{
 use crate::util::pem;
 #[cfg(feature = "server")]
 use crate::util::text_file::{PEM_MAX, SECRET_MAX, read_bytes};
+use crate::util::tls::algorithms;
 
 #[cfg(feature = "server")]
 use rustls::pki_types::ServerName;
@@ -240,7 +240,7 @@ impl Certificate {
         at: SystemTime,
     ) -> Result<Result<(), VerifyError>, PkiError> {
         let at = UnixTime::since_unix_epoch(at.duration_since(UNIX_EPOCH).unwrap_or_default());
-        let algorithms = default_provider().signature_verification_algorithms.all;
+        let algorithms = algorithms().all;
         let intermediates = self.chain.get(1..).unwrap_or_default();
         let parsed = self.parsed()?;
         let path =

@@ -2,10 +2,11 @@
 //! signature cannot be reused for another.
 
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
-use rustls::crypto::ring::default_provider;
 use rustls::crypto::ring::sign::any_supported_type;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+
+use crate::util::tls::algorithms;
 
 /// A private key for signing.
 pub(crate) struct Signer(Box<dyn rustls::sign::Signer>);
@@ -14,9 +15,7 @@ impl Signer {
     /// Returns `None` if `key_pem` is not a supported private key.
     pub(crate) fn new(key_pem: &[u8]) -> Option<Self> {
         let key = any_supported_type(&PrivateKeyDer::from_pem_slice(key_pem).ok()?).ok()?;
-        let schemes = default_provider()
-            .signature_verification_algorithms
-            .supported_schemes();
+        let schemes = algorithms().supported_schemes();
         key.choose_scheme(&schemes).map(Self)
     }
 
@@ -36,8 +35,7 @@ pub(crate) fn is_signed(by: &CertificateDer<'_>, text: &[u8], signature: &str) -
         return false;
     };
 
-    default_provider()
-        .signature_verification_algorithms
+    algorithms()
         .all
         .iter()
         .any(|algorithm| by.verify_signature(*algorithm, text, &bytes).is_ok())

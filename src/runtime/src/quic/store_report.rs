@@ -5,6 +5,7 @@
 //! [`Fabric`], which holds the QUIC links to other nodes.
 
 use bytes::Bytes;
+use callring_proto::base::extension::with_prefix;
 use callring_proto::base::ids::NodeId;
 use callring_proto::cluster::recovery::ActivityReport;
 
@@ -24,8 +25,7 @@ impl Fabric {
     /// the reporter.
     pub(super) fn on_store_report_request(&self) -> Bytes {
         let report = self.store_reporter.get().map(|report| report());
-        let response = postcard::to_extend(&report, REQUEST.to_vec());
-        response.expect("writing to a Vec cannot fail").into()
+        with_prefix(REQUEST, &report).into()
     }
 
     /// Requests a member's report. The caller retries after any error.

@@ -144,7 +144,7 @@ impl Placement {
         };
 
         let until = &self.apart_until;
-        match until.fetch_update(Ordering::Relaxed, Ordering::Relaxed, extend) {
+        match until.try_update(Ordering::Relaxed, Ordering::Relaxed, extend) {
             Ok(_) => Place::OwnThread,
             Err(_) => Place::SharedThread,
         }

@@ -13,12 +13,16 @@ use rustls::{
     WantsVerifier,
 };
 
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but it needs no cmake"
+)]
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
 pub(crate) fn algorithms() -> WebPkiSupportedAlgorithms {
-    ring::default_provider().signature_verification_algorithms
+    provider().signature_verification_algorithms
 }
 
 pub(crate) fn tls13_client() -> ConfigBuilder<ClientConfig, WantsVerifier> {

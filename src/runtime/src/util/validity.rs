@@ -2,10 +2,10 @@
 
 use std::time::{Duration, SystemTime};
 
-use rustls::crypto::ring;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use webpki::KeyUsage;
 
+use super::tls::algorithms;
 use super::wall;
 
 /// Returns a certificate's expiry time, from the error for verifying it in the far future.
@@ -49,7 +49,7 @@ fn verification_error(
 ) -> Option<webpki::Error> {
     let leaf = webpki::EndEntityCert::try_from(chain.first()?).ok()?;
     let at = UnixTime::since_unix_epoch(at);
-    let algorithms = ring::default_provider().signature_verification_algorithms;
+    let algorithms = algorithms();
 
     leaf.verify_for_usage(algorithms.all, &[], &[], at, usage, None, None)
         .err()

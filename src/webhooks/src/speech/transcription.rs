@@ -77,7 +77,7 @@ impl TranscriptionQueue {
     }
 
     /// Counts an utterance as late once that is due. Poll it while the utterance has no result.
-    pub(super) async fn watch_utterance(&self) -> std::convert::Infallible {
+    pub(super) async fn watch_utterance(&self) -> ! {
         sleep(LATE_AFTER).await;
         self.late_utterances.fetch_add(1, Relaxed);
         let _late = LateUtterance(&self.late_utterances);

@@ -18,7 +18,7 @@ fn unpack(packed: &str) -> Option<String> {
     let (size, block) = lz4_flex::block::uncompressed_size(&compressed).ok()?;
     // Each of the two entries that are never dropped can exceed the limit.
     let size = size.min(2 * PACKED_BYTES_MAX * RATIO_MAX);
-    String::from_utf8(lz4_flex::decompress(block, size).ok()?).ok()
+    String::from_utf8(lz4_flex::block::decompress(block, size).ok()?).ok()
 }
 
 /// The JSON of a [`CallbackQueue`]. Release 0.1.2 knows the first two fields. It has only the

@@ -42,7 +42,7 @@ fn retry_on_lists_the_responses_that_lead_to_the_next_target() {
 
 #[test]
 fn caller_gets_a_6xx_although_a_later_target_fails_too() {
-    let mut shard = dialling(|policy| policy.retry_on = Some(vec![600..=699]));
+    let mut shard = dialling(|policy| policy.retry_on = Some(vec![500..=599, 600..=699]));
     shard.reply(CALLEE, &Method::Invite, 603, "");
 
     let sent = shard.reply(OTHER, &Method::Invite, 480, "");

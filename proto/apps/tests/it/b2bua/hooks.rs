@@ -264,7 +264,7 @@ fn call_that_the_hooks_do_not_route_is_rejected() {
 fn upgrade_receives_only_the_state_of_the_hooks() {
     type Upgraded = callring_apps::b2bua::HookedB2bua<Journal<2>>;
 
-    let old = postcard::to_stdvec(&<Upgraded as App>::State::default()).unwrap();
+    let old = postcard::to_vec(&<Upgraded as App>::State::default()).unwrap();
     assert_eq!(Upgraded::STATE_VERSION, 2);
     assert_eq!(
         *Upgraded::upgrade(1, &old).unwrap(),

@@ -32,7 +32,7 @@ pub(super) fn host(description: &[u8]) -> String {
 
 #[expect(clippy::unnecessary_wraps, reason = "this is a task's outcome")]
 pub(super) fn execute(engines: &mut MediaEngines, run: &TaskRun) -> TaskOutcome {
-    Ok(postcard::to_stdvec(&engines.relay(run)).unwrap().into())
+    Ok(postcard::to_vec(&engines.relay(run)).unwrap().into())
 }
 
 struct RelayFixture {

@@ -202,7 +202,7 @@ impl AppFixture {
     }
 
     pub(super) fn finish(&mut self, run: &TaskRun, outcome: &impl Serialize) -> String {
-        self.finish_with(run, postcard::to_stdvec(outcome).unwrap())
+        self.finish_with(run, postcard::to_vec(outcome).unwrap())
     }
 
     pub(super) fn finish_with(&mut self, run: &TaskRun, outcome: Vec<u8>) -> String {

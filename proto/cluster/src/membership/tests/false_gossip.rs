@@ -28,12 +28,12 @@ fn inject(
         dst,
         message,
     };
-    let mut bytes = postcard::to_stdvec(&header).unwrap();
+    let mut bytes = postcard::to_vec(&header).unwrap();
     bytes.extend(u16::try_from(entries.len()).unwrap().to_be_bytes());
     bytes.extend(
         entries
             .iter()
-            .flat_map(|forged| postcard::to_stdvec(forged).unwrap()),
+            .flat_map(|forged| postcard::to_vec(forged).unwrap()),
     );
     net.with(to, |node, now| {
         node.handle_gossip(from, &datagram(KIND_SWIM, &bytes), now);

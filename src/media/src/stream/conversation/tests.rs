@@ -79,11 +79,11 @@ impl Call {
 
     /// Lets the caller send this PCMU.
     fn hear(&mut self, audio: &[u8]) {
-        for frame in audio.chunks_exact(160) {
+        for frame in audio.as_chunks::<160>().0 {
             self.now += 20;
             let header = [0x8000_0000 | (self.now / 20), self.now * 8, 1];
             let header = header.map(|word| (word as u32).to_be_bytes());
-            let packet = [header.as_flattened(), frame].concat();
+            let packet = [header.as_flattened(), &frame[..]].concat();
             self.dialogue.on_packet(&packet, self.now);
             self.dialogue.on_tick(self.now);
             self.serve();

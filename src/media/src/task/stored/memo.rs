@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use callring_apps::media_commands::LineId;
-use callring_proto::base::extension::{Extensions, Suffix, Tag};
+use callring_proto::base::extension::{ExtensionError, Extensions, Suffix, Tag, to_vec};
 use serde::{Deserialize, Serialize};
 
 use crate::engine::EngineId;
@@ -34,7 +34,7 @@ const AUDIBLE_LINES: Tag = 8;
 
 impl Memo {
     /// Decodes the memo of this or an earlier release. A call's first step has no bytes.
-    pub(crate) fn decode(bytes: &[u8]) -> postcard::Result<Self> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, ExtensionError> {
         if bytes.is_empty() {
             return Ok(Self::default());
         }
@@ -84,7 +84,7 @@ impl Memo {
         })
     }
 
-    pub(crate) fn encode(self) -> postcard::Result<Vec<u8>> {
+    pub(crate) fn encode(self) -> Vec<u8> {
         let fields = self.extension_fields();
 
         let base = StoredBase {
@@ -106,7 +106,7 @@ impl Memo {
             stream_ends: self.table.streams,
         };
 
-        Ok([postcard::to_stdvec(&(base, section))?, fields.encode()].concat())
+        [to_vec(&(base, section)), fields.encode()].concat()
     }
 
     /// Encodes the state that is in neither [`StoredBase`] nor [`StoredSection`].
@@ -209,7 +209,7 @@ mod tests {
         assert_eq!(memo.table.hops.payload_type(1), 96);
         memo.table.hops.set_payload_type(1, 101);
         memo.full_engines.push(8);
-        let bytes = memo.encode().unwrap();
+        let bytes = memo.encode();
         assert!(bytes.starts_with(RELEASED));
         let golden = include_bytes!("../../../../../proto/tests/golden/46a28dd8/media-memo.bin");
         assert_eq!(bytes, golden);
@@ -303,7 +303,7 @@ mod tests {
 
     #[test]
     fn full_memo_keeps_its_bytes() {
-        assert_eq!(full_memo().encode().unwrap(), FULL);
-        assert_eq!(Memo::decode(FULL).unwrap().encode().unwrap(), FULL);
+        assert_eq!(full_memo().encode(), FULL);
+        assert_eq!(Memo::decode(FULL).unwrap().encode(), FULL);
     }
 }

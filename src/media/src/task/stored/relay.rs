@@ -1,12 +1,12 @@
 //! The layout of a [`RelayMemo`].
 
-use callring_proto::base::extension::Suffix;
+use callring_proto::base::extension::{ExtensionError, Suffix, to_vec};
 
 use crate::task::relay::RelayMemo;
 
 impl RelayMemo {
     /// Returns `None` for the empty memo of a session that does not exist yet.
-    pub(crate) fn decode(bytes: &[u8]) -> postcard::Result<Option<Self>> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Option<Self>, ExtensionError> {
         if bytes.is_empty() {
             return Ok(None);
         }
@@ -23,8 +23,8 @@ impl RelayMemo {
     }
 
     /// Encodes the engine and the number, which every release reads, and then the branch.
-    pub(crate) fn encode(self) -> postcard::Result<Vec<u8>> {
-        postcard::to_stdvec(&(self.engine, self.number, self.branch))
+    pub(crate) fn encode(self) -> Vec<u8> {
+        to_vec(&(self.engine, self.number, self.branch))
     }
 }
 
@@ -35,7 +35,7 @@ mod tests {
     #[test]
     fn released_memo_is_read_unless_it_is_damaged() {
         let golden = include_bytes!("../../../../../proto/tests/golden/46a28dd8/relay-memo.bin");
-        assert_eq!(RelayMemo::new(7, 2, None).encode().unwrap(), golden);
+        assert_eq!(RelayMemo::new(7, 2, None).encode(), golden);
         let caller = |bytes| RelayMemo::decode(bytes).map(|memo| Some(memo?.branch?.caller));
         assert_eq!(caller(&golden[..]), Ok(Some(2)));
         // Release 3bb3eee writes only the engine and the number.

@@ -1,6 +1,5 @@
 //! An HTTP response that streams server-sent events (SSE).
 
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -23,12 +22,12 @@ struct EventStream(mpsc::Receiver<Bytes>);
 
 impl HttpBody for EventStream {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = !;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, !>>> {
         self.0
             .poll_recv(context)
             .map(|text| text.map(Frame::data).map(Ok))

@@ -36,7 +36,7 @@ pub(super) fn proof(signer: &Signer, incarnation: Incarnation, serial: u64, keys
 /// Returns the bytes that a member signs.
 fn statement(incarnation: Incarnation, serial: u64, keys: &Keys) -> Vec<u8> {
     let statement = ("callring metadata", generation(incarnation), serial, keys);
-    postcard::to_stdvec(&statement).expect("writing to a Vec cannot fail")
+    postcard::to_vec(&statement).expect("writing to a Vec cannot fail")
 }
 
 /// One member's accepted keys and values.

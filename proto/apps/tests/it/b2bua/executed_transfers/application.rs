@@ -41,7 +41,7 @@ pub(super) fn execute(engines: &mut MediaEngines, run: &TaskRun) -> Vec<u8> {
                 clock_ms: 1_000_000,
                 outcome: DeliveryOutcome::Answered(response.to_string()),
             };
-            postcard::to_stdvec(&result).unwrap()
+            postcard::to_vec(&result).unwrap()
         }
         _ => Vec::new(),
     }

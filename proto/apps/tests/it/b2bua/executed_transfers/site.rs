@@ -107,7 +107,7 @@ impl Site {
             media_relay::TASK => {
                 let (_, context) = RelayRequest::decode(payload).unwrap();
                 self.tones.extend(context.tone);
-                postcard::to_stdvec(&engines.relay(run)).unwrap()
+                postcard::to_vec(&engines.relay(run)).unwrap()
             }
             MEDIA_STEP => {
                 let (request, _) = MediaRequest::decode(payload).unwrap();
@@ -125,7 +125,7 @@ impl Site {
                     self.rooms.end((WEBHOOK, &exit.room), exit.state.id, 0);
                 }
                 let ids = self.rooms.outcome(run.key, &exit).unwrap_or_default();
-                postcard::to_stdvec(&ids).unwrap()
+                postcard::to_vec(&ids).unwrap()
             }
             DELIVER_EVENT => self.deliver(&postcard::from_bytes(payload).unwrap()),
             _ => Vec::new(),
@@ -147,7 +147,7 @@ impl Site {
             clock_ms: 1_000_000,
             outcome: DeliveryOutcome::Answered(response),
         };
-        postcard::to_stdvec(&result).unwrap()
+        postcard::to_vec(&result).unwrap()
     }
 
     /// Returns the signals by which the host reports changes of its rooms.
