@@ -20,7 +20,7 @@ from speech import CALLERS, Load, find
 
 BOT_PORT = 8765
 SO_TIMESTAMP = 29
-# The bot ends its turn this long after its clause, so that the node cannot know that it is complete.
+# The bot ends its turn this long after its clause, so the node cannot know that it is complete.
 LAST_TOKEN_AFTER_S = 0.3
 
 
@@ -36,7 +36,7 @@ class Conversations(Load):
     def __init__(self, node: str, host: str) -> None:
         super().__init__(node, host)
         self.audio = spoken_clause()
-        # When the last token was sent, by the engine's address for each caller that has no audio yet.
+        # When the last token was sent, by the engine's address of each caller that waits.
         self.sent_at: dict[tuple[str, int], float] = {}
 
     def respond(self, head: bytes, body: bytes) -> bytes:
@@ -84,7 +84,7 @@ class Conversations(Load):
 
 def conversations(quick: bool) -> Iterator[tuple[str, float]]:
     delay = "From the last token of a clause to its first packet"
-    return speech.measure(__file__, delay, CALLERS, 5 if quick else 30)
+    return speech.measure(CALLERS, 5 if quick else 30, __file__, delay)
 
 
 if __name__ == "__main__":

@@ -51,7 +51,7 @@ class Callees(Load):
             f"{name}: " + find(rf"\n{name}: (.*)\r", invite)
             for name in ("Via", "From", "To", "Call-ID", "CSeq")
         )
-        lines = "SIP/2.0 200 OK", via, sender, f"{to};tag=1", call, sequence
+        lines = ["SIP/2.0 200 OK", via, sender, f"{to};tag=1", call, sequence]
         lines += f"Contact: <sip:{self.host}:5062>", "Content-Type: application/sdp"
         lines += f"Content-Length: {len(self.sdp())}", "", self.sdp()
         callee.sendto("\r\n".join(lines).encode(), source)

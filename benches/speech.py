@@ -32,6 +32,7 @@ FRAME_MS, FRAME_SAMPLES = 20, 160
 # A caller begins an utterance every 5 s.
 TURN_FRAMES = 250
 WARM_UP_S = 10
+DELAY = "From the end of the pause to the request"
 
 
 def turn_audio() -> tuple[list[bytes], int]:
@@ -170,7 +171,7 @@ class Load:
         await self.send_audio(rtp)
 
 
-def measure(script: str, delay: str, callers: int, seconds: int) -> Iterator[tuple[str, float]]:
+def measure(callers: int, seconds: int, script: str = __file__, delay: str = DELAY) -> Iterator[tuple[str, float]]:
     """Runs `script` as the load, with Debian's Python for its modules. `delay` names its figure."""
     if not shutil.which("espeak-ng"):
         raise Broken("espeak-ng is missing: apt-get install espeak-ng")
@@ -200,8 +201,7 @@ def measure(script: str, delay: str, callers: int, seconds: int) -> Iterator[tup
 
 
 def speech(quick: bool) -> Iterator[tuple[str, float]]:
-    delay = "From the end of the pause to the request"
-    return measure(__file__, delay, CALLERS, 5 if quick else 30)
+    return measure(CALLERS, 5 if quick else 30)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Conversations in text (docs/conversations.md) and machine detection (docs/machine-detection.md)."""
+"""Conversations in text and machine detection (docs/conversations.md, machine-detection.md)."""
 
 import asyncio
 import json
@@ -129,7 +129,12 @@ async def twiml_relay(site, app):
 
     await call.speak(SALES)
     prompt = await bot.receives("prompt")
-    assert prompt == {"type": "prompt", "voicePrompt": text_of(SALES), "lang": "en-US", "last": True}
+    assert prompt == {
+        "type": "prompt",
+        "voicePrompt": text_of(SALES),
+        "lang": "en-US",
+        "last": True,
+    }
     bot.send({"type": "end", "handoffData": "sales"})
     await app.gets("/handover", HandoffData="sales", SessionId=setup["sessionId"])
     await call.gets(800)

@@ -55,7 +55,7 @@ async def messages(app):
 
 
 async def earlier_recordings(app):
-    """A recording that Twilio has made is fetched from there, and curl's filters need no escapes."""
+    """Twilio's own recording is fetched from there, and curl's filters need no escapes."""
     path = f"{ROOT}/Recordings/RE{'0' * 32}"
     app.pages[path] = 200, {"Content-Type": "audio/x-wav"}, b"RIFF"
     assert (await request("GET", path)).body == b"RIFF"
