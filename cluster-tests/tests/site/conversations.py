@@ -50,8 +50,10 @@ async def interruption(bot, call):
     await call.speak(SALES)
     heard = (await bot.receives("interrupt"))["utteranceUntilInterrupt"]
     assert heard and LONG_ANSWER.startswith(heard) and len(heard) < len(LONG_ANSWER) / 2, heard
-    await call.quiet()
     await until("the bot gets both utterances", lambda: len(bot.messages("prompt")) == 2)
+    before = loud_packets(call)
+    await call.pause(1)
+    assert loud_packets(call) == before, "the speech continues"
 
 
 async def conversation(site):
@@ -100,13 +102,14 @@ async def conversation(site):
 
 
 async def long_greeting(site):
-    """Each request to the server has one sentence."""
+    """Each request to the server has one sentence, but for a short rest."""
     ivr = await Ivr().open(site, f"{PATIENT_RECOGNISER}, {SYNTHESISER}")
     sentences = [f"For department number {number}, please press {number}." for number in range(4)]
     call = await ivr.call("listener", {"say": " ".join(sentences)})
     await hears_speech(call)
     assert (await event(ivr.app, call.user, "played"))["why"] == "end"
-    assert [one["input"] for one in ivr.recogniser.requests("input")] == sentences
+    requested = [one["input"] for one in ivr.recogniser.requests("input")]
+    assert requested == [*sentences[:2], " ".join(sentences[2:])], requested
     assert len(events(ivr.app, call.user, "played")) == 1
     await ivr.close(call)
 

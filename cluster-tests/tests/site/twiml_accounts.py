@@ -58,8 +58,9 @@ async def earlier_recordings(app):
     """Twilio's own recording is fetched from there, and curl's filters need no escapes."""
     path = f"{ROOT}/Recordings/RE{'0' * 32}"
     app.pages[path] = 200, {"Content-Type": "audio/x-wav"}, b"RIFF"
-    assert (await request("GET", path)).body == b"RIFF"
-    assert app.sent(path)[0].fields["authorization"] == basic()["Authorization"]
+    for fields in {}, basic():
+        assert (await request("GET", path, fields)).body == b"RIFF"
+        assert app.sent(path)[-1].fields.get("authorization") == fields.get("Authorization")
 
     for query in "DateCreated<=2020-01-01", "DateCreated>=2020-01-01&DateCreated<2099-01-01":
         response = await request("GET", f"{ROOT}/Recordings.json?{query}", basic())

@@ -566,7 +566,10 @@ impl Host {
             (Some(options), _) => RecognitionTask::new(stream.clone(), socket, options)
                 .run(ticks)
                 .boxed(),
-            (None, Some(options)) => detection::run(stream.clone(), socket, options, ticks).boxed(),
+            (None, Some(options)) => {
+                locked(&stream.state).status.phase = StreamPhase::Connected;
+                detection::run(stream.clone(), socket, options, ticks).boxed()
+            }
             (None, None) => {
                 let protocol = stream.bot_protocol(streams);
                 let socket = tokio::net::UdpSocket::from_std(socket)?;
