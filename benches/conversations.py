@@ -65,10 +65,11 @@ class Conversations(Load):
     def receive_audio(self, rtp: socket.socket) -> None:
         while True:
             try:
-                _, ((_, _, stamp),), _, engine = rtp.recvmsg(256, 64, socket.MSG_DONTWAIT)
+                packet, ((_, _, stamp),), _, engine = rtp.recvmsg(256, 64, socket.MSG_DONTWAIT)
             except BlockingIOError:
                 return
-            if sent_at := self.sent_at.pop(engine, None):
+            # The engine also sends silence, which is one value.
+            if len(set(packet[12:])) > 2 and (sent_at := self.sent_at.pop(engine, None)):
                 seconds, microseconds = struct.unpack("ll", stamp)
                 self.delays_ms.append(1000 * (seconds + microseconds / 1e6 - sent_at))
 

@@ -146,7 +146,7 @@ class Load:
                 body = await reader.readexactly(int(find(r"(?i)content-length: (\d+)", head)))
                 body = self.respond(head, body)
                 writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
-        except (OSError, EOFError):
+        except (OSError, EOFError, asyncio.CancelledError):
             writer.close()
 
     def report(self) -> None:
