@@ -171,7 +171,9 @@ class Load:
         await self.send_audio(rtp)
 
 
-def measure(callers: int, seconds: int, script: str = __file__, delay: str = DELAY) -> Iterator[tuple[str, float]]:
+def measure(
+    callers: int, seconds: int, script: str = __file__, delay: str = DELAY
+) -> Iterator[tuple[str, float]]:
     """Runs `script` as the load, with Debian's Python for its modules. `delay` names its figure."""
     if not shutil.which("espeak-ng"):
         raise Broken("espeak-ng is missing: apt-get install espeak-ng")

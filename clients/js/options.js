@@ -64,4 +64,12 @@ function checkEarlyMedia(commands) {
   }
 }
 
-module.exports = { checkEarlyMedia, checkOptions }
+/** @param {unknown} detect */
+function checkDetect(detect) {
+  const known = ['message_end', 'speech_s', 'pause_s', 'silence_s', 'max_s']
+  if (typeof (detect ?? {}) !== 'object' || Object.keys(detect ?? {}).some(name => !known.includes(name))) {
+    throw new TypeError(`dial: detect: expected an object with any of ${known.join(', ')}`)
+  }
+}
+
+module.exports = { checkDetect, checkEarlyMedia, checkOptions }

@@ -3,7 +3,7 @@
 'use strict'
 const assert = require('node:assert')
 const { randomUUID } = require('node:crypto')
-const { checkEarlyMedia, checkOptions } = require('./options.js')
+const { checkDetect, checkEarlyMedia, checkOptions } = require('./options.js')
 const { Rooms, isSameBot } = require('./rooms.js')
 
 // What would not survive JSON is lost here too.
@@ -224,6 +224,9 @@ class FakeCall {
   async detect(answeredBy, name = 'callee') {
     const leg = this.#in('up', name)
     assert(leg.detect, `${name} has no detection`)
+    const machines = leg.detect.message_end ? ['end_beep', 'end_silence', 'end_other'] : ['start']
+    const results = ['human', 'fax', 'unknown', ...machines.map(one => `machine_${one}`)]
+    assert(results.includes(answeredBy), `this detection reports one of ${results.join(', ')}`)
     this.#detected(leg, answeredBy)
     await this.#run()
   }
@@ -583,6 +586,7 @@ class FakeCall {
     const partner = join && this.#named(join), targets = [to].flat()
     assert(targets.every(target => target.includes(':')), 'dial: to: expected sip:USER@HOST')
     const leg = Object.assign(this.#add(as ?? free, 'dialing', from, ''), { partner, targets, early, detect, patience: ring })
+    checkDetect(detect)
     assert(join || !keep, 'dial: keep requires join')
     if (join) this.#keep([leg.name, join], keep)
     if (join && !partner) this.#leave(leg, 'hangup')

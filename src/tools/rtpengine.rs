@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::ops::Range;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -12,6 +13,9 @@ use super::process::{ProcessSet, Server};
 /// The control port. Instances differ by IP address, so that a user agent can identify the source
 /// of its audio.
 const PORT: u16 = 2223;
+const RTP_PORTS: Range<u16> = 20_000..30_000;
+/// The ports of an engine that may share its IP address with others.
+const SHARED_PORTS: u16 = 1_000;
 
 /// A running rtpengine. Dropping it kills the process.
 #[derive(Debug)]
@@ -20,6 +24,8 @@ pub struct Engine {
     pub process: Server,
     /// The address of the ng control protocol. RTP uses the same IP address.
     pub address: SocketAddr,
+    /// Keeps other instances from using its RTP ports.
+    _reservation: Option<TcpListener>,
 }
 
 impl Engine {
@@ -55,18 +61,32 @@ impl Engine {
         options: &[&str],
     ) -> io::Result<Self> {
         let address = free_address(PORT)?;
+        let reservation = interface.map(reserve_ports).transpose()?;
+        let ports = match &reservation {
+            Some(listener) => {
+                let first = listener.local_addr()?.port();
+                first..first + SHARED_PORTS
+            }
+            None => RTP_PORTS,
+        };
+
         let mut command = Command::new("rtpengine");
         command
             .args(["--config-file=none", "--foreground", "--log-stderr"])
             .args(["--table=-1", "--num-threads=2", "--dtmf-log-ng-tcp"])
-            .args(["--port-min=20000", "--port-max=29999"])
+            .arg(format!("--port-min={}", ports.start))
+            .arg(format!("--port-max={}", ports.end - 1))
             .arg(format!("--interface={}", interface.unwrap_or(address.ip())))
             .arg(format!("--listen-ng={address}"))
             .arg(format!("--listen-tcp-ng={address}"))
             .args(options);
 
         let process = Server::start(processes, command, address, dir).map_err(explain_missing)?;
-        let engine = Self { process, address };
+        let engine = Self {
+            process,
+            address,
+            _reservation: reservation,
+        };
         // This checks that the control protocol responds.
         engine.calls()?;
         Ok(engine)
@@ -121,6 +141,14 @@ pub(super) fn free_address(port: u16) -> io::Result<SocketAddr> {
         .ok_or_else(|| io::Error::other("cannot listen on any address in 127.0.0.0/8"))
 }
 
+/// Reserves a range of RTP ports, by listening for TCP on its first. rtpengine binds a UDP port
+/// even if another engine has it.
+fn reserve_ports(ip: IpAddr) -> io::Result<TcpListener> {
+    let mut firsts = RTP_PORTS.step_by(SHARED_PORTS.into());
+    let free = firsts.find_map(|port| TcpListener::bind((ip, port)).ok());
+    free.ok_or_else(|| io::Error::other(format!("too many media engines are running on {ip}")))
+}
+
 fn explain_missing(error: io::Error) -> io::Error {
     match error.kind() {
         io::ErrorKind::NotFound => io::Error::other(
@@ -128,5 +156,18 @@ fn explain_missing(error: io::Error) -> io::Error {
              apt install --no-install-recommends rtpengine-daemon",
         ),
         _ => error,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn engines_on_one_address_get_disjoint_ports() {
+        let ip = free_address(PORT).unwrap().ip();
+        let reservations = [(); 2].map(|()| reserve_ports(ip).unwrap());
+        let [one, other] = reservations.map(|listener| listener.local_addr().unwrap().port());
+        assert!(one.abs_diff(other) >= SHARED_PORTS);
     }
 }

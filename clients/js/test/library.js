@@ -77,6 +77,14 @@ test('vocabulary', async () => {
   }
 })
 
+test('the double rejects a detection that a node could not have', async () => {
+  const order = detect => FakeCall.ordered(new App(), { to: 'sip:a@b', detect })
+  for (const detect of [true, { messageEnd: true }]) await assert.rejects(order(detect), /detect/)
+  const call = await order({})
+  await call.pickUp()
+  await assert.rejects(call.detect('machine_end_beep'), /machine_start/)
+})
+
 test('forged, old and unreadable', async () => {
   const app = new App({ secret: 's', version: '2', reads: ['1'] }), now = Math.floor(Date.now() / 1000)
   const cases = [['s', now, '1', 200], ['x', now, '1', 401], ['s', now - 900, '1', 401], ['s', now, '3', 421]]

@@ -63,6 +63,12 @@ def _check_requires(verb: str, arguments: dict[str, Any], switch: str, *dependen
         assert name not in arguments or arguments.get(switch), f'{verb}: {name} requires "{switch}": true'
 
 
+def _check_detect(detect: Any) -> None:
+    known = "message_end", "speech_s", "pause_s", "silence_s", "max_s"
+    is_valid = detect is None or (isinstance(detect, dict) and detect.keys() <= set(known))
+    assert is_valid, f"dial: detect: expected a dict with any of {', '.join(known)}"
+
+
 class FakeCall:
     """Somebody calls `app`: an App, or a function from an event to its answer.
 
@@ -313,7 +319,11 @@ class FakeCall:
 
     def detect(self, answered_by: str, leg: str = "callee") -> None:
         """The machine detection of a leg that has answered gets this result."""
-        assert self._in("up", leg).detect is not None, f"{leg} has no detection"
+        options = self._in("up", leg).detect
+        assert options is not None, f"{leg} has no detection"
+        machines = ("end_beep", "end_silence", "end_other") if options.get("message_end") else ("start",)
+        results = ["human", "fax", "unknown", *(f"machine_{one}" for one in machines)]
+        assert answered_by in results, f"this detection reports one of {', '.join(results)}"
         self._detected(leg, answered_by)
         self._run()
 
@@ -711,6 +721,7 @@ class FakeCall:
         name = dial.get("as") or next(one for one in names if one not in self._legs)
         leg = self._add(name, "dialing", dial.get("from", ""), "")
         leg.targets, leg.partner = _listed(dial["to"]), dial.get("join")
+        _check_detect(dial.get("detect"))
         leg.ring_s, leg.detect = dial.get("ring_s", 60), dial.get("detect")
         assert all(":" in to for to in leg.targets), "dial: to: expected sip:USER@HOST"
         if leg.partner and leg.partner not in self._legs:

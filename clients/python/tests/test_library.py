@@ -98,6 +98,13 @@ class Library(unittest.TestCase):
             self.assertWarnsRegex(UserWarning, reason, App().on, event, **fields)
         App().on("left", digits=None, fallback=False, state={"step": 1})
 
+    def test_double_rejects_a_detection_that_a_node_could_not_have(self):
+        for detect in True, {"messageEnd": True}:
+            self.assertRaisesRegex(AssertionError, "detect", FakeCall, App(), order={"to": "sip:a@b", "detect": detect})
+        call = FakeCall(App(), order={"to": "sip:a@b", "detect": {}})
+        call.pick_up()
+        self.assertRaisesRegex(AssertionError, "machine_start", call.detect, "machine_end_beep")
+
     def test_answer_cuts_a_prompt_on_request(self):
         for option, setting, is_cut in [(True, False, True), (None, True, True), (False, True, False)]:
             app = App()

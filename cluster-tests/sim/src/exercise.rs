@@ -80,6 +80,7 @@ exercise! {
     updates 0 "updates of TwiML calls",
     utterances 0 "recognised utterances",
     listeners_replaced 0 "replaced listeners of speech",
+    detections 0 "results of machine detections",
     spooled_uploads 0 "uploads of recordings from the members",
     recorders_replaced 0 "recorders that were replaced",
     transcripts 0 "transcribed parts of recordings",

@@ -20,6 +20,7 @@ mod conference_command;
 mod context;
 mod conversation_command;
 mod delivery;
+mod detect_argument;
 pub(crate) mod dialing;
 mod digit_relay;
 mod display_name;

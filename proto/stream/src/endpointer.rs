@@ -69,6 +69,10 @@ pub struct Endpointer {
     audio: VecDeque<Block>,
     /// The length of the pause that ends an utterance.
     pause_blocks: usize,
+    /// The length of the pause that ends its settling.
+    settling_pause: usize,
+    /// Whether it has discarded speech to settle, until that is taken.
+    has_discarded: bool,
     /// The utterance that has ended, until it is taken.
     finished: Option<Vec<i16>>,
 }
@@ -86,6 +90,8 @@ impl Endpointer {
             since_suspension_end: ECHO_MAX,
             audio: VecDeque::new(),
             pause_blocks: blocks(pause_ms),
+            settling_pause: SETTLING_PAUSE,
+            has_discarded: false,
             finished: None,
         }
     }
@@ -107,8 +113,19 @@ impl Endpointer {
         self.pause_blocks = blocks(pause_ms);
     }
 
+    /// Changes the length of the pause that ends its settling, which is a second by default.
+    pub const fn set_settling_pause(&mut self, pause_ms: u64) {
+        self.settling_pause = blocks(pause_ms);
+    }
+
+    /// Returns whether it has settled since the last call, and has discarded speech for that.
+    pub fn take_discarded(&mut self) -> bool {
+        self.state != Turn::Settling && std::mem::take(&mut self.has_discarded)
+    }
+
     /// Discards the speech until the next pause. Call it when audio has been lost.
     pub fn settle(&mut self) {
+        self.has_discarded |= self.state == Turn::Speaking;
         self.state = Turn::Settling;
         self.pauses = PauseMeter::default();
         self.finished = None;
@@ -186,7 +203,8 @@ impl Endpointer {
             }
             Turn::Waiting => self.keep_latest(PRE_ROLL),
             Turn::Speaking if is_full || pause >= self.pause_blocks => self.finish(),
-            Turn::Settling if is_full || pause >= SETTLING_PAUSE => {
+            Turn::Settling if is_full || pause >= self.settling_pause => {
+                self.has_discarded |= self.audio.len() > pause;
                 self.state = Turn::Waiting;
                 self.keep_latest(SHORT_PRE_ROLL);
             }

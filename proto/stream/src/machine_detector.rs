@@ -68,6 +68,8 @@ pub struct MachineDetector {
     speech_ms: u64,
     /// The time without speech or a tone, until speech begins.
     silence_ms: u64,
+    /// Whether a beep has come before any speech. It may be a chime that a greeting follows.
+    has_early_beep: bool,
     finding: Finding,
 }
 
@@ -82,6 +84,7 @@ impl MachineDetector {
             pauses: None,
             speech_ms: 0,
             silence_ms: 0,
+            has_early_beep: false,
             finding: Finding::Undecided,
         }
     }
@@ -112,7 +115,10 @@ impl MachineDetector {
     fn judge_tone(&mut self) -> Option<Finding> {
         let ended = self.tones.on_block(&self.reader.detector);
         if ended.is_some_and(|tone| self.is_beep(tone)) {
-            return Some(Finding::Beep);
+            if self.pauses.is_some() {
+                return Some(Finding::Beep);
+            }
+            self.has_early_beep = true;
         }
 
         let tone = self.tones.current.filter(|tone| tone.ms >= BEEP_MIN_MS)?;
@@ -136,6 +142,8 @@ impl MachineDetector {
             self.silence_ms += BLOCK_MS;
             if detector.onset_age(usize::MAX, |_| Sound::Voiced).is_some() {
                 self.pauses = Some(PauseMeter::default());
+            } else if self.has_early_beep && self.silence_ms >= self.thresholds.pause_ms {
+                return Finding::Beep;
             } else if self.silence_ms >= self.thresholds.silence_ms {
                 return Finding::Silence;
             }

@@ -167,12 +167,15 @@ fn has_pitch(window: &[i16; WINDOW]) -> bool {
     let samples = window.map(|sample| f32::from(sample) - mean);
     let latest = &samples[BLOCK..];
     let energy = dot_product(latest, latest);
+    let earlier = |lag: usize| &samples[BLOCK - lag..][..BLOCK];
 
-    PERIODS.into_iter().any(|period| {
-        let earlier = &samples[BLOCK - period..][..BLOCK];
-        let product = dot_product(latest, earlier);
-        product > 0.0 && product > CORRELATION_MIN * (energy * dot_product(earlier, earlier)).sqrt()
-    })
+    // A rumble also resembles its recent past, but a period includes a change of sign.
+    let lags = (1..=BLOCK).map(|lag| (lag, dot_product(latest, earlier(lag))));
+    lags.skip_while(|(_, product)| *product >= 0.0)
+        .filter(|(lag, product)| PERIODS.contains(lag) && *product > 0.0)
+        .any(|(lag, product)| {
+            product > CORRELATION_MIN * (energy * dot_product(earlier(lag), earlier(lag))).sqrt()
+        })
 }
 
 impl VoiceDetector {

@@ -17,6 +17,13 @@ impl Interpreter<'_> {
             self.leg(leg_name).program.verbs.push_front(verb);
         }
 
+        // The noun would answer a call that the document means to reject.
+        let leg = self.leg(leg_name);
+        let next = leg.program.verbs.iter().find(|next| next.name != "Start");
+        if leg.answered_at.is_none() && next.is_some_and(|next| next.name == "Reject") {
+            return self.defer(leg_name, Activity::Next);
+        }
+
         // The command answers the caller, also if a callee's document has this verb.
         if is_start && self.leg(leg_name).answered_at.is_none() {
             self.command_for(leg_name, "answer", json!({}));

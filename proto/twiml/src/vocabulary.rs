@@ -2,8 +2,8 @@
 //! against them.
 //!
 //! As at Twilio, an unknown attribute or an invalid value is a warning, and the default applies. An
-//! unknown, misplaced or incomplete element is a warning too, and is skipped. An element that Twilio
-//! would run and callring cannot is an error, unless it would only run in the background.
+//! unknown, misplaced or incomplete element is a warning too, and is skipped. An element that
+//! Twilio would run and callring cannot is an error, unless it would only run in the background.
 
 use std::ops::RangeInclusive;
 

@@ -1,6 +1,6 @@
 //! Forwards the requests for resources that callring does not implement, such as `Messages`, to the
-//! application's `upstream_url`. An SDK can then use callring as its only base URL. The recordings that
-//! Twilio made before the application moved are forwarded too.
+//! application's `upstream_url`. An SDK can then use callring as its only base URL. The recordings
+//! that Twilio made before the application moved are forwarded too.
 //!
 //! A request is sent once and never retried. The error text states whether it may have arrived.
 

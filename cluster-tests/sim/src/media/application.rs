@@ -12,12 +12,17 @@ pub(crate) const fn is_bridged(call: usize) -> bool {
 
 /// Plays a menu in a loop, or dials the callee after a prompt. A request of a phone causes another
 /// prompt, which interrupts the bridge and may be slow to load. Menus and callees are recorded, and
-/// each call writes a shared record.
+/// each call writes a shared record. Some callees have a machine detection. If that has no result
+/// in time, the call is hung up, which is a violation.
 pub(super) fn menu(delivery: &Delivery<'_>) -> Value {
     let event = delivery.body;
     let call = index_of(delivery.phone());
     let to = format!("sip:call{call}@{}", Host::Callees.address(call));
-    let dial = json!([{"dial": {"to": to, "as": "desk", "join": "caller", "ring_s": 30}}]);
+    let mut dial = json!([{"dial": {"to": to, "as": "desk", "join": "caller", "ring_s": 30}}]);
+    let detects = call % 3 == 1;
+    if detects {
+        dial[0]["dial"]["detect"] = json!({});
+    }
     let record = json!({"record": {"name": event["leg"], "scope": "leg"}});
     let has_leg = |name: &str| event["legs"].get(name).is_some();
     let may_dial = is_bridged(call) && has_leg("caller") && !has_leg("desk");
@@ -26,7 +31,10 @@ pub(super) fn menu(delivery: &Delivery<'_>) -> Value {
         "incoming" => {
             json!([{"play": "prompt"}, {"shared": {"name": "last", "value": call, "ttl_s": 5}}])
         }
+        "answered" if detects => json!([record, {"timer": {"detection": 60}}]),
         "answered" => json!([record]),
+        "detected" | "left" => json!([{"timer": {"detection": null}}]),
+        "timer" => json!([{"hangup": {}}]),
         "digits" | "request" => json!([{"play": format!("slow{}", delivery.nonce % 50)}]),
         "played" if !is_bridged(call) => json!([{"collect": {"max": 1, "first_s": 6}}, record]),
         "played" if may_dial => dial,

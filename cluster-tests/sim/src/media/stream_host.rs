@@ -1,6 +1,7 @@
 //! One audio stream at its host, which models `src/media/src/stream/task.rs`. The product's
 //! [`StreamReporter`] decides when it signals its call and when it is dropped.
 
+use callring_apps::detection::{AnsweredBy, DetectionStage};
 use callring_apps::media_commands::{LineId, Release, StreamPhase, StreamReporter, StreamStatus};
 use callring_apps::speech::SpeechStage;
 use callring_proto::app::SignalError;
@@ -21,6 +22,8 @@ const HOLD_AFTER: Duration = Duration::from_millis(300);
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// Until the faults end, a connection breaks in one of this many ticks.
 const BREAK_ODDS: u32 = 600;
+/// The time that a machine detection takes.
+const GREETING: Duration = Duration::from_secs(6);
 
 pub(super) struct HostedStream {
     pub(super) call: CallId,
@@ -28,6 +31,8 @@ pub(super) struct HostedStream {
     pub(super) status: StreamStatus,
     /// Whether it goes to a room.
     pub(super) is_seat: bool,
+    /// Whether it detects a machine.
+    pub(super) is_detector: bool,
     /// Set if it recognises speech, with the stage that it has last reported.
     pub(super) listener: Option<(Listener, SpeechStage)>,
     /// Whether a step has attached it to its line.
@@ -60,6 +65,7 @@ impl HostedStream {
                 ..StreamStatus::default()
             },
             is_seat: false,
+            is_detector: false,
             listener: None,
             is_started: false,
             connection: None,
@@ -104,6 +110,23 @@ impl HostedStream {
             _ => StreamPhase::Connected,
         };
         self.on_tick_without_bot(env, leg.has_rtp, has_changed);
+    }
+
+    /// Runs the stream if it detects a machine.
+    pub(super) fn on_detection_tick(&mut self, env: &mut Env) {
+        let is_due = self.is_started && env.now.since(self.opened_at) >= GREETING;
+        let phase = match is_due {
+            true => StreamPhase::Closed,
+            false => StreamPhase::Connected,
+        };
+        let has_changed = std::mem::replace(&mut self.status.phase, phase) != self.status.phase;
+        env.exercise.detections += u64::from(has_changed && is_due);
+        self.on_tick_without_bot(env, false, has_changed);
+    }
+
+    pub(super) fn detection(&self) -> Option<DetectionStage> {
+        let is_done = self.is_detector && self.status.phase == StreamPhase::Closed;
+        is_done.then_some(DetectionStage::Done(AnsweredBy::MachineStart))
     }
 
     /// Runs a stream that needs no bot.

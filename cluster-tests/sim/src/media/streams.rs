@@ -131,6 +131,7 @@ impl Streams {
                     stream.on_speech_tick(env, &leg, sentence);
                 }
                 _ if !stream.host.is_running(env) => {}
+                _ if stream.is_detector => stream.on_detection_tick(env),
                 true => {
                     stream.on_tick_without_bot(env, leg.has_rtp, signalled.contains(token));
                     self.rooms
@@ -256,6 +257,11 @@ impl StreamHosts for Client<'_> {
         }
     }
 
+    fn detect(&mut self, token: u64) {
+        let stream = self.streams.hosted.get_mut(&token);
+        stream.expect("a located stream").is_detector = true;
+    }
+
     fn has(&self, token: u64) -> bool {
         self.streams.is_located(self.env, self.owner, token)
     }
@@ -267,6 +273,7 @@ impl StreamHosts for Client<'_> {
         let stream = self.streams.hosted.get_mut(&token)?;
         stream.is_started = true;
         self.streams.report.speech = stream.listener.as_ref().map(|(_, stage)| stage.clone());
+        self.streams.report.detection = stream.detection();
 
         if stream.is_seat {
             let (phase, report) = self.streams.rooms.status(stream.host, token)?;

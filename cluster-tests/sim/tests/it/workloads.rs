@@ -35,7 +35,7 @@ fn run_clean(workload: WorkloadKind, more: &[(FaultKind, Range<u64>)]) -> Exerci
 fn webhook_calls_keep_their_media() {
     let total = run_clean(WorkloadKind::Media, &[]);
     assert!(
-        total.media_steps > 2_000 && total.media_moves > 20,
+        total.media_steps > 2_000 && total.media_moves > 20 && total.detections > 20,
         "{total}"
     );
 }

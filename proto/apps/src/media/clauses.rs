@@ -47,7 +47,8 @@ fn boundaries(text: &str) -> impl Iterator<Item = (usize, Boundary)> {
 }
 
 /// Returns the length of the text's first part, which has at least `min` bytes and ends at the
-/// `weakest` boundary or a stronger one. Returns `None` if all of the text fits and has no such end.
+/// `weakest` boundary or a stronger one. Returns `None` if all of the text fits and has no such
+/// end.
 #[must_use]
 pub fn part_length(text: &str, weakest: Boundary, min: usize) -> Option<usize> {
     let head = &text[..text.floor_char_boundary(PART_MAX)];

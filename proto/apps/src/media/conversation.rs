@@ -1,5 +1,5 @@
-//! The messages for a *conversation* (SIP.md S12.3): a two-way stream whose host exchanges text with
-//! the bot. The host recognises the leg's speech, and synthesises the bot's.
+//! The messages for a *conversation* (SIP.md S12.3): a two-way stream whose host exchanges text
+//! with the bot. The host recognises the leg's speech, and synthesises the bot's.
 
 use std::collections::BTreeMap;
 

@@ -32,6 +32,8 @@ pub(super) const BODY_MAX: usize = 4 * 1024;
 pub(super) const DIGITS_MAX: u8 = 64;
 /// The range of the pause that ends an utterance.
 const PAUSE_RANGE: RangeInclusive<Ms> = 200..=60_000;
+/// Its length unless a command has another.
+pub(super) const PAUSE_DEFAULT: Ms = 800;
 
 /// The name of a leg, a timer, a recording or a version.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]

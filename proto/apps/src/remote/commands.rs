@@ -22,8 +22,8 @@ use super::arguments::{
 };
 use super::conference_command::ConferenceCommand;
 use super::conversation_command::ConversationCommand;
+use super::detect_argument::Detect;
 use super::display_name::display_name;
-use super::machine_detection::Detect;
 use super::settings::TargetAuthor;
 use super::shared::SharedCommand;
 use crate::common::{Headers, Ms, is_among};

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 
 use super::arguments::{
-    self, Language, Name, Seconds, StringList, check_pause, check_prompt, ensure, join_hints,
+    self, Language, Name, PAUSE_DEFAULT, Seconds, StringList, check_pause, check_prompt, ensure,
+    join_hints,
 };
-use super::speech_input::PAUSE_DEFAULT;
 use crate::media::commands::SAY_PREFIX;
 use crate::media::conversation::{
     ConversationOptions, ConversationReport, InfoKind, Inputs, Languages,

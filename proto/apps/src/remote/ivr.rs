@@ -10,7 +10,6 @@ use super::arguments::DIGITS_MAX;
 use super::commands::{Activity, Collect, Record};
 use super::events::{AppEvent, PromptFailure, StoredEvent};
 use super::inbox::{Inbox, InboxEntry};
-use super::machine_detection;
 use super::party::{Counter, Parties, PartyId};
 use super::speech_input::{Progress, SpeechInput};
 use crate::common::{Ms, clear_if_due};
@@ -356,7 +355,7 @@ impl Ivr<'_> {
                 collector.stop_timer();
             }
             party.renew_listener(self.numbers);
-            machine_detection::renew(party, self.numbers);
+            party.renew_detector(self.numbers);
         }
 
         for recording in self.recordings.iter_mut() {

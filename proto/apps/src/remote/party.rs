@@ -370,6 +370,17 @@ impl Party {
         self.speech_input.take()
     }
 
+    /// Replaces its detector, because some of its audio is lost.
+    pub(super) fn renew_detector(&mut self, numbers: &mut Counter) {
+        if let Some(stream) = &mut self.detector
+            && stream.began.is_some()
+            && let Some(options) = &mut stream.detection
+        {
+            stream.number = numbers.next();
+            options.is_renewed = true;
+        }
+    }
+
     /// Closes the stream that recognises its speech. If a `collect` still waits for speech, a new
     /// stream is opened, which discards the utterance in progress.
     pub(super) fn renew_listener(&mut self, numbers: &mut Counter) {

@@ -10,14 +10,13 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::arguments::PAUSE_DEFAULT;
 use super::commands::Collect;
 use super::party_stream::Stream;
 use crate::common::Ms;
 use crate::media::commands::{BEEP, DTMF_PREFIX, LineId};
 use crate::media::speech::{SpeechOptions, Transcript};
 
-/// The pause that ends an utterance, unless a command has another.
-pub(super) const PAUSE_DEFAULT: Ms = 800;
 /// Stands in place of a bot's URL in a stream to the recogniser.
 const RECOGNISER_URL: &str = "speech:";
 /// For how long a listener waits for the next `collect`.

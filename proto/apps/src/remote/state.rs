@@ -15,7 +15,6 @@ use super::commands::{AppState, Command, Verb, check_keep};
 use super::delivery::{EventQueue, InFlightEvent};
 use super::events::Cdr;
 use super::final_update::FinalUpdate;
-use super::machine_detection;
 use super::open_streams::OpenStreams;
 use super::outbox::Outbox;
 use super::party::{Counter, Parties, Party, PartyStage};
@@ -258,7 +257,7 @@ impl State {
             let detector = party.detector.as_ref();
             let has_token = detector.is_some_and(|stream| self.streams.has_token(stream.number));
             if change == OwnerChange::Heal || !has_token {
-                machine_detection::renew(party, &mut self.numbers);
+                party.renew_detector(&mut self.numbers);
             }
 
             let Some(listener) = &party.speech_listener else {

@@ -263,3 +263,14 @@ fn recording_keeps_only_its_speech() {
     assert!(kept.windows(word.len()).any(|part| part == word));
     assert!(kept.len() < 4 * 8_000);
 }
+
+#[test]
+fn rumble_is_no_utterance() {
+    let integrate = |sum: &mut f64, sample: i16| {
+        *sum = 0.99 * *sum + f64::from(sample) / 2.0;
+        Some(*sum as i16)
+    };
+    let rumble = hiss(3_000).into_iter().scan(0.0, integrate).collect();
+    let audio = [silence(1_000), rumble, silence(1_500)].concat();
+    assert!(Line::new(0).send(&audio).is_empty());
+}

@@ -48,12 +48,7 @@ fn person_speaks_briefly_also_after_a_delay_or_a_switchboard() {
 
 #[test]
 fn mailbox_ends_with_its_beep_whatever_its_greeting() {
-    for (count, hz, ms) in [
-        (0, 1e3, 400),
-        (2, 850.0, 200),
-        (20, 440.0, 500),
-        (20, 1_400.0, 150),
-    ] {
+    for (count, hz, ms) in [(2, 850.0, 200), (20, 440.0, 500), (20, 1_400.0, 150)] {
         let greeting = [silence(300), words(count), silence(700), tone(hz, ms)];
         let (finding, at) = detect(&greeting);
         let end = greeting.concat().len() as u64 / 8;
@@ -70,4 +65,12 @@ fn fax_and_silence_are_no_mailboxes() {
         Finding::Fax
     );
     assert_eq!(detect(&[hiss(9_000)]).0, Finding::Silence);
+}
+
+#[test]
+fn tone_before_any_speech_is_the_beep_only_if_silence_follows() {
+    let chime = || [silence(300), tone(950.0, 330), silence(300)].concat();
+    assert_eq!(detect(&[chime()]).0, Finding::Beep);
+    assert_eq!(detect(&[chime(), words(2)]).0, Finding::Person);
+    assert_eq!(detect(&[chime(), words(20)]).0, Finding::GreetingEnded);
 }

@@ -410,6 +410,9 @@ impl StepRun<'_> {
             let is_replacement = known.map_or(speech.is_renewed, |known| known != token);
             self.hosts.recognise(token, speech.number, is_replacement);
         }
+        if self.options.detection.is_some() {
+            self.hosts.detect(token);
+        }
         if known.is_some_and(|known| known != token) {
             self.forget_replaced(attachment.line);
         }

@@ -74,6 +74,8 @@ pub trait StreamHosts {
     fn open(&mut self, id: LineId, spec: &StreamSpec) -> u64;
     /// Makes a stream recognise speech for this `collect`. A replacement first waits for a pause.
     fn recognise(&mut self, _token: u64, _collect: u32, _is_replacement: bool) {}
+    /// Makes a stream detect a machine.
+    fn detect(&mut self, _token: u64) {}
     /// Returns whether the stream's host responds and has it.
     fn has(&self, token: u64) -> bool;
     /// Starts the stream if it is new. Returns its status, unless it is lost.

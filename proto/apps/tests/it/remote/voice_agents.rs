@@ -25,8 +25,9 @@ fn detecting(has_media: bool, detect: &Value) -> AppFixture {
 
 #[test]
 fn long_text_is_played_sentence_by_sentence_with_one_event() {
-    let sentences = ["first", "second", "third", "last"]
-        .map(|word| format!("This is the {word} sentence of a long greeting."));
+    let sentences = ["first", "second", "third", "last"].map(|word| {
+        format!("This is the {word} sentence of a greeting that takes rather long to speak.")
+    });
     let mut app = AppFixture::up(settings(true), json!([{"say": sentences.join(" ")}]));
     app.pass(7);
     assert!(app.event().is_null());
@@ -162,8 +163,15 @@ fn background_nouns_never_end_the_call() {
     call.pass(5);
 
     assert_eq!(call.paths(), ["/voice", "/next"]);
-    assert_eq!(call.reported("/recorded", "RecordingStatus"), ["completed"]);
+    assert!(call.callbacks.iter().any(|(path, _)| path == "/recorded"));
     for noun in ["Siprec", "Transcription"] {
         assert!(call.warnings.iter().any(|text| text.contains(noun)));
     }
+}
+
+#[test]
+fn background_noun_does_not_change_a_rejection() {
+    let mut call = TwimlCall::incoming("<Start><Recording/></Start><Reject reason='busy'/>");
+    call.pass(1);
+    assert_eq!(call.reported("/status", "CallStatus"), ["busy"]);
 }

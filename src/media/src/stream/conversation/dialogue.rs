@@ -25,6 +25,9 @@ const UTTERANCES_MAX: usize = 4;
 const UNSENT_MAX: usize = 64;
 /// A caller who has paused for longer does not interrupt speech that starts in that pause.
 const INTERRUPTING_PAUSE_MAX_MS: u64 = 200;
+/// After lost audio, speech counts once the caller has paused for this long. Unlike a `collect`, a
+/// conversation repeats no prompt, so it must not miss an utterance that begins soon after.
+const SETTLING_PAUSE_MS: u64 = 250;
 
 /// A request to another server.
 #[derive(Debug, PartialEq, Eq)]
@@ -53,8 +56,6 @@ pub(super) struct Dialogue {
     /// The messages for the bot.
     messages: VecDeque<String>,
     is_connected: bool,
-    /// Whether the caller has interrupted a turn of which the bot is still sending tokens.
-    drops_tokens: bool,
     /// Whether the bot has been told that the queue is full, since it last accepted a message.
     has_reported_overflow: bool,
     invalid_in_a_row: u32,
@@ -64,16 +65,17 @@ pub(super) struct Dialogue {
 
 impl Dialogue {
     pub(super) fn new(options: ConversationOptions, ssrc: u32) -> Self {
+        let mut endpointer = Endpointer::new(options.pause_ms);
+        endpointer.set_settling_pause(SETTLING_PAUSE_MS);
         Self {
             output: Output::new(ssrc),
-            endpointer: Endpointer::new(options.pause_ms),
+            endpointer,
             options,
             speaker: Speaker::default(),
             utterances: VecDeque::new(),
             is_recognising: false,
             messages: VecDeque::new(),
             is_connected: false,
-            drops_tokens: false,
             has_reported_overflow: false,
             invalid_in_a_row: 0,
             were_speaking: [false; 2],
@@ -134,7 +136,6 @@ impl Dialogue {
     /// Ends the connection. The complete text that has arrived is still spoken.
     pub(super) fn on_disconnected(&mut self) {
         self.is_connected = false;
-        self.drops_tokens = false;
         self.speaker.finish();
     }
 
@@ -205,9 +206,6 @@ impl Dialogue {
     fn apply(&mut self, message: BotMessage, now: u64) -> Result<(), &'static str> {
         let progress = &mut self.options.progress;
         match message {
-            BotMessage::Text { last, .. } if self.drops_tokens => {
-                self.drops_tokens = last != Some(true);
-            }
             BotMessage::Text {
                 token,
                 last,
@@ -255,7 +253,6 @@ impl Dialogue {
 
     /// Stops the bot's speech, and reports what the caller has heard of it.
     fn interrupt(&mut self) {
-        self.drops_tokens = self.speaker.is_turn_open();
         let heard = self.speaker.interrupt(&mut self.output);
         self.send(&HostMessage::Interrupt {
             utterance_until_interrupt: &heard.text,
@@ -275,7 +272,7 @@ impl Dialogue {
             _ => {}
         }
         if self.options.reports_digits {
-            self.drops_tokens = false;
+            self.speaker.abandon_interrupted();
             self.send(&HostMessage::Dtmf { digit });
         }
     }
@@ -283,7 +280,6 @@ impl Dialogue {
     /// Handles an RTP packet from the engine.
     pub(super) fn on_packet(&mut self, bytes: &[u8], now: u64) {
         self.output.on_engine_packet();
-        let was_speaking = self.endpointer.turn() == Turn::Speaking;
         let route = self.output.route();
         let outcome = self
             .endpointer
@@ -291,10 +287,6 @@ impl Dialogue {
 
         if let Some(digit) = outcome.digit.filter(|_| !route.muted[0]) {
             self.on_digit(digit);
-        }
-        if outcome.follows_outage && was_speaking {
-            self.drops_tokens = false;
-            self.send_error("An utterance is discarded, because some of its audio was lost.");
         }
     }
 
@@ -331,6 +323,10 @@ impl Dialogue {
             self.interrupt();
         }
 
+        if self.endpointer.take_discarded() {
+            self.speaker.abandon_interrupted();
+            self.send_error("An utterance is discarded, because some of its audio was lost.");
+        }
         match self.endpointer.take_utterance() {
             Some(_) if self.utterances.len() >= UTTERANCES_MAX => {
                 self.send_error("An utterance is discarded, because the recogniser is too slow.");
@@ -396,7 +392,14 @@ impl Dialogue {
     /// Handles the text of an utterance, which is empty if that had no words.
     pub(super) fn on_recognised(&mut self, result: Result<String, String>) {
         self.is_recognising = false;
-        self.drops_tokens = false;
+        let is_waiting = self.utterances.is_empty() && self.endpointer.turn() == Turn::Waiting;
+        match result.as_deref() {
+            // A noise has interrupted the bot, which has no prompt to respond to.
+            Ok("") if is_waiting => self.speaker.resume_interrupted(),
+            Ok("") => {}
+            _ => self.speaker.abandon_interrupted(),
+        }
+
         let language = self.progress().languages.stt.clone().unwrap_or_default();
         match result {
             Ok(text) if text.is_empty() => {}

@@ -144,11 +144,15 @@ pub(super) struct Speaker {
     token_at: Option<u64>,
     /// The number of the turn that was played last, and its parts that have ended.
     heard: (u64, Heard),
+    /// What the latest interruption has cut off, from the start of its part, until a turn begins.
+    interrupted: VecDeque<Item>,
+    /// Whether the tokens that arrive belong to a turn that was interrupted.
+    withholds_tokens: bool,
 }
 
 impl Speaker {
     /// Returns whether more tokens of the latest turn are expected.
-    pub(super) const fn is_turn_open(&self) -> bool {
+    const fn is_turn_open(&self) -> bool {
         self.token_at.is_some()
     }
 
@@ -182,12 +186,13 @@ impl Speaker {
     }
 
     /// Ends the latest turn, so that all its text is spoken.
-    pub(super) const fn close_turn(&mut self) {
+    const fn close_turn(&mut self) {
         self.token_at = None;
     }
 
     /// Ends the latest turn, and plays a looping file no further time.
     pub(super) fn finish(&mut self) {
+        self.abandon_interrupted();
         self.close_turn();
         let parts = self.parts.iter_mut().map(|part| &mut part.item);
         for item in parts.chain(&mut self.items) {
@@ -223,13 +228,18 @@ impl Speaker {
         }
         self.token_at = (!is_last).then_some(now);
 
-        let queued: usize = self.items.iter().map(|item| item.source.bytes()).sum();
-        if queued + source.bytes() > QUEUED_BYTES_MAX || self.items.len() >= ITEMS_MAX {
+        let items = match self.withholds_tokens {
+            true => &mut self.interrupted,
+            false => &mut self.items,
+        };
+        self.withholds_tokens &= !is_last;
+        let queued: usize = items.iter().map(|item| item.source.bytes()).sum();
+        if queued + source.bytes() > QUEUED_BYTES_MAX || items.len() >= ITEMS_MAX {
             return Err("the queue has reached its limit of 32 KiB or 256 turns");
         }
 
         let turn = self.turn;
-        let open = self.items.back_mut().filter(|item| item.turn == turn);
+        let open = items.back_mut().filter(|item| item.turn == turn);
         match (open.map(|item| &mut item.source), source) {
             (_, source) if source.bytes() == 0 => {}
             // A token without a language continues that of the one before it.
@@ -241,7 +251,7 @@ impl Speaker {
                     ..
                 },
             ) if own.is_none() || own == *language => *text += &token,
-            (_, source) => self.items.push_back(Item {
+            (_, source) => items.push_back(Item {
                 source,
                 manner,
                 turn,
@@ -252,6 +262,7 @@ impl Speaker {
 
     /// Begins the next turn, which replaces the preemptible ones.
     fn begin_turn(&mut self, output: &mut Output) {
+        self.abandon_interrupted();
         self.turn += 1;
         self.items.retain(|item| !item.manner.is_preemptible);
         if self.manner().is_some_and(|manner| manner.is_preemptible) {
@@ -263,7 +274,21 @@ impl Speaker {
             .retain(|part| !part.item.manner.is_preemptible || part.fed.is_some());
     }
 
-    /// Discards everything, and returns what the caller has heard of the current turn.
+    /// Gives up what was interrupted. The next token begins a turn.
+    pub(super) fn abandon_interrupted(&mut self) {
+        self.interrupted.clear();
+        if std::mem::take(&mut self.withholds_tokens) {
+            self.close_turn();
+        }
+    }
+
+    /// Continues what was interrupted, unless a turn has begun since.
+    pub(super) fn resume_interrupted(&mut self) {
+        self.items.append(&mut self.interrupted);
+        self.withholds_tokens = false;
+    }
+
+    /// Sets everything aside, and returns what the caller has heard of the current turn.
     pub(super) fn interrupt(&mut self, output: &mut Output) -> Heard {
         // The endpoint plays all that has been sent to it.
         let sent = output.queue().start;
@@ -282,9 +307,9 @@ impl Speaker {
         }
 
         output.clear();
-        self.items.clear();
-        self.parts.clear();
-        self.close_turn();
+        let parts = self.parts.drain(..).map(|part| part.item);
+        self.interrupted = parts.chain(self.items.drain(..)).collect();
+        self.withholds_tokens = self.is_turn_open();
         heard.text = heard.text.trim().to_owned();
         heard
     }

@@ -1,4 +1,5 @@
-//! Runs a dialogue in virtual time, between a caller, a bot and speech servers that respond at once.
+//! Runs a dialogue in virtual time, between a caller, a bot and speech servers that respond at
+//! once.
 
 use std::net::SocketAddr;
 
@@ -9,6 +10,7 @@ use super::*;
 
 const WORD: &[u8] = include_bytes!("../../../../../proto/stream/tests/it/sales.ulaw");
 const SILENCE: u8 = 0xff;
+const SPEECH: u8 = 0x90;
 /// The synthesiser speaks one character in this many samples, which is 50 ms.
 const SAMPLES_PER_LETTER: usize = 400;
 
@@ -18,8 +20,10 @@ struct Call {
     /// The prompts that were loaded, and the messages that the bot has received.
     prompts: Vec<String>,
     received: Vec<Value>,
-    /// When each packet of audio was sent to the caller.
+    /// When each packet with speech was sent to the caller.
     packets: Vec<u64>,
+    /// The recogniser's text for every utterance.
+    transcript: &'static str,
 }
 
 impl Call {
@@ -44,6 +48,7 @@ impl Call {
             prompts: Vec::new(),
             received: Vec::new(),
             packets: Vec::new(),
+            transcript: "Sales.",
         };
         call.connect();
         call.dialogue.greet(0);
@@ -59,10 +64,12 @@ impl Call {
     fn serve(&mut self) {
         while let Some(request) = self.dialogue.poll_request(self.now) {
             match request {
-                Request::Recognise { .. } => self.dialogue.on_recognised(Ok("Sales.".into())),
+                Request::Recognise { .. } => {
+                    self.dialogue.on_recognised(Ok(self.transcript.into()));
+                }
                 Request::Load { id, prompt, .. } => {
                     let letters = Speech::parse(&prompt).map_or(20, |speech| speech.text.len());
-                    let audio = vec![0x90; letters * SAMPLES_PER_LETTER];
+                    let audio = vec![SPEECH; letters * SAMPLES_PER_LETTER];
                     self.dialogue.on_loaded(id, Ok(audio.into()));
                     self.prompts.push(prompt);
                 }
@@ -71,7 +78,11 @@ impl Call {
 
         let now = self.now;
         let output = &mut self.dialogue.output;
-        output.send_packets(now, |_, _| self.packets.push(now));
+        output.send_packets(now, |_, packet| {
+            if packet[12..].contains(&SPEECH) {
+                self.packets.push(now);
+            }
+        });
         while let Some(message) = self.dialogue.poll_message() {
             self.received.push(message.parse().unwrap());
         }
@@ -179,6 +190,28 @@ fn interruption_stops_the_speech_and_reports_what_was_heard() {
 }
 
 #[test]
+fn speech_continues_after_an_interruption_without_words() {
+    let mut call = Call::new(|_| {});
+    call.transcript = "";
+    call.say("Yes. This sentence is interrupted by a noise. And", false);
+    call.pass(1_000);
+    call.hear(WORD);
+    call.say(" this follows.", true);
+    let before = call.prompts.len();
+    call.pass(6_000);
+
+    assert_eq!(
+        ["interrupt", "prompt"].map(|kind| call.messages(kind).len()),
+        [1, 0]
+    );
+    let expected = [
+        "This sentence is interrupted by a noise.",
+        "And this follows.",
+    ];
+    assert_eq!(call.spoken()[before..], expected);
+}
+
+#[test]
 fn input_during_protected_speech_is_reported_only_on_request() {
     for (reported_while_speaking, expected) in [(Inputs::None, 0), (Inputs::Any, 1)] {
         let mut call = Call::new(|options| {
@@ -253,6 +286,21 @@ fn utterance_without_a_connection_follows_the_next_setup() {
 
     let kinds = Vec::from_iter(call.received.iter().map(|message| &message["type"]));
     assert_eq!(kinds, ["setup", "setup", "prompt"]);
+}
+
+#[test]
+fn new_host_loses_only_the_utterance_that_has_begun_and_reports_it() {
+    for (silence_ms, expected) in [(0, [0, 1]), (400, [1, 0])] {
+        let mut call = Call::new(|_| {});
+        call.dialogue.endpointer.settle();
+        call.pass(silence_ms);
+        call.hear(WORD);
+        call.pass(1_500);
+        assert_eq!(
+            ["prompt", "error"].map(|kind| call.messages(kind).len()),
+            expected
+        );
+    }
 }
 
 #[test]

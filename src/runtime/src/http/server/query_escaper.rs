@@ -1,8 +1,8 @@
 //! Escapes `<` and `>` in the target of a GET request, before the HTTP parser rejects them.
 //!
-//! Twilio documents its date filters as `DateCreated<=DATE`, and curl sends that as it is. A request
-//! is recognised by its place: it is the first input of a connection, or the first after a response.
-//! No body is changed, and neither is a pipelined request.
+//! Twilio documents its date filters as `DateCreated<=DATE`, and curl sends that as it is. A
+//! request is recognised by its place: it is the first input of a connection, or the first after a
+//! response. No body is changed, and neither is a pipelined request.
 
 use std::io;
 use std::pin::Pin;
