@@ -47,7 +47,7 @@ fn instructions(workload: &str, nodes: usize, calls: u32) -> Result<f64, String>
     let me = std::env::current_exe().map_err(|error| error.to_string())?;
     let output = Command::new("valgrind")
         .args(["--tool=callgrind", "--callgrind-out-file=/dev/null"])
-        .arg("--toggle-collect=callring_sim::weigh::Node::turn")
+        .arg("--toggle-collect=<callring_sim::weigh::Node>::turn")
         .arg(me)
         .args([workload, &nodes.to_string(), &calls.to_string()])
         .output()
@@ -61,7 +61,7 @@ fn instructions(workload: &str, nodes: usize, calls: u32) -> Result<f64, String>
     count.ok_or_else(|| format!("valgrind has counted nothing:\n{stderr}"))
 }
 
-fn measure() -> Figures {
+fn measure() -> Result<Figures, String> {
     let mut found = weigh(CALLS, usage);
     found.retain(|(_, what)| !what.starts_with("us ") && !what.starts_with("ms "));
     found.extend(weigh_replicas(REPLICATED_CALLS, usage));
@@ -70,20 +70,16 @@ fn measure() -> Figures {
         (2, "instructions a call that has a copy"),
     ];
     for (nodes, what) in counted {
-        match instructions("play", nodes, VALGRIND_CALLS) {
-            Ok(number) => found.push((number / f64::from(VALGRIND_CALLS), what)),
-            Err(error) => eprintln!("weigh: {what}: not counted: {error}"),
-        }
+        let number = instructions("play", nodes, VALGRIND_CALLS)?;
+        found.push((number / f64::from(VALGRIND_CALLS), what));
     }
-    found
+    Ok(found)
 }
 
 /// Whether this binary was built with the profile that `weights.txt` describes.
 fn has_fixed_profile() -> bool {
     let binary = std::env::current_exe().expect("a process can find its executable");
-    binary
-        .parent()
-        .is_some_and(|dir| dir.ends_with("suite/deps"))
+    binary.ancestors().any(|dir| dir.ends_with("suite/build"))
 }
 
 fn file() -> PathBuf {
@@ -168,7 +164,7 @@ fn run(args: &[&str]) -> Result<bool, String> {
     };
     let describe = |error| format!("{}: {error}", file().display());
     let text = fs::read_to_string(file()).map_err(describe)?;
-    let (lower, passes) = compare(&text, &measure());
+    let (lower, passes) = compare(&text, &measure()?);
     if lowers {
         fs::write(file(), lower).map_err(describe)?;
     }

@@ -243,14 +243,18 @@ async def relay_with_whisper(site):
     assert (whisper / "tiny.bin").exists(), f"run: cluster-tests/fetch-whisper.sh {whisper}"
     options = f"--host {HERE} --port 9200 --threads 1 --audio-ctx 512".split()
     spawn("whisper", whisper / "bin/whisper-server", "--model", whisper / "tiny.bin", *options)
-    spawn("espeak", sys.executable, TOP / "examples/speech.py")
-    await until("both listen", lambda: all(f":{port}" in run("ss -ltn") for port in (9100, 9200)))
+    await until("whisper.cpp listens", lambda: ":9200" in run("ss -ltn"))
     for phrase in (HOURS, SALES):
         spoken(phrase)
 
     app = Application(site)
     app.synthesiser = "http://127.0.0.1:9100/"
     await app.open(f', stt_url = "http://{HERE}:9200/inference", stt_timeout_ms = 120000')
+    for node in site.nodes:
+        spawn(f"espeak-{node.name}", *node.on_host, sys.executable, TOP / "examples/speech.py")
+        listing = " ".join([*node.on_host, "ss -ltn"])
+        await until("the synthesiser listens", lambda listing=listing: ":9100" in run(listing))
+
     bot = await TextBot(8766).start()
     app.pages["/voice"] = relay(bot, 'welcomeGreeting="How can I help?" events="tokens-played"')
     call = await Speaker.dial("+4930123")
