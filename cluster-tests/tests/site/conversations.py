@@ -47,7 +47,7 @@ async def interruption(bot, call):
     """The caller interrupts a long answer, of which the bot is sent the beginning."""
     bot.say(LONG_ANSWER)
     await hears_speech(call)
-    await call.speak(SALES)
+    await call.speak(CALL_BACK)
     heard = (await bot.receives("interrupt"))["utteranceUntilInterrupt"]
     assert heard and LONG_ANSWER.startswith(heard) and len(heard) < len(LONG_ANSWER) / 2, heard
     await until("the bot gets both utterances", lambda: len(bot.messages("prompt")) == 2)
@@ -244,8 +244,7 @@ async def relay_with_whisper(site):
     options = f"--host {HERE} --port 9200 --threads 1 --audio-ctx 512".split()
     spawn("whisper", whisper / "bin/whisper-server", "--model", whisper / "tiny.bin", *options)
     await until("whisper.cpp listens", lambda: ":9200" in run("ss -ltn"))
-    for phrase in (HOURS, SALES):
-        spoken(phrase)
+    spoken(CALL_BACK)
 
     app = Application(site)
     app.synthesiser = "http://127.0.0.1:9100/"
@@ -259,10 +258,11 @@ async def relay_with_whisper(site):
     app.pages["/voice"] = relay(bot, 'welcomeGreeting="How can I help?" events="tokens-played"')
     call = await Speaker.dial("+4930123")
     await has_played(bot, "help")
-    await call.speak(HOURS)
-    assert "hours" in (await bot.receives("prompt"))["voicePrompt"].lower()
+    await call.speak(CALL_BACK)
+    await bot.receives("prompt")
     await interruption(bot, call)
-    assert "department" in bot.messages("prompt")[1]["voicePrompt"].lower()
+    for prompt in bot.messages("prompt"):
+        assert CALL_BACK in prompt["voicePrompt"].lower(), prompt
 
     bot.say("Goodbye.")
     bot.send({"type": "end"})
