@@ -52,13 +52,16 @@ async def consultation(site):
     call = await (await studio.phone(hz=CALLER)).call(f"sip:a@{VIRTUAL}")
     await call.gets(HOLD)
     await call.press(1)
-    await until("both parts are requested", lambda: len(speech.requests) >= 2)
-    assert {"text": "two", "voice": "v", "language": "de"} in speech.requests
+    await until("the first part is requested", lambda: speech.requests)
     await call.does("INVITE")
     await call.press(2)
     agent = await agents.call_for("agent")
     await asyncio.gather(call.gets(AGENT), agent.gets(CALLER))
+    # The second part must not delay the first.
+    parts = [{"text": text, "voice": "v", "language": "de"} for text in ("one", "two")]
+    assert speech.requests == parts[:1], speech.requests
     speech.is_open.set()
+    await until("the second part is requested", lambda: speech.requests == parts)
     await call.press(3)
     await asyncio.gather(call.gets(HOLD), agent.gets(EXPERT))
     await call.press(4)
