@@ -11,6 +11,7 @@ use rustix::process::Signal;
 
 use crate::ports;
 use crate::program::{self, Program};
+use crate::util::{TIMEOUT, wait_until};
 
 /// A running SIPp process.
 #[derive(Debug)]
@@ -218,6 +219,10 @@ pub fn between_over(
     let to = to.to_string();
     let port = callee.port().to_string();
     let uas = start("uas", "sipp/callee", &["-p", &port, "-t", transport]);
+    // A refused connection fails its call, whereas a datagram is retransmitted.
+    if transport == "t1" {
+        wait_until(TIMEOUT, || is_listening(callee.port()).then_some(())).expect("SIPp listens");
+    }
     let pace = [&to, "-s", "bob", "-r", "20", "-d", "500"];
 
     let mut programs = [start("uac", "sipp/joined", &pace), uas];
@@ -230,6 +235,12 @@ pub fn between_over(
         }
     }
     Ok(())
+}
+
+/// Returns whether a socket listens on this TCP port of IPv4, without connecting to it.
+fn is_listening(port: u16) -> bool {
+    let sockets = std::fs::read_to_string("/proc/thread-self/net/tcp").expect("Linux has it");
+    sockets.contains(&format!(":{port:04X} 00000000:0000 0A"))
 }
 
 /// Parses a log line `ANSWERED|Call-ID|From: ..|To: ..|Contact: ..`. The local party comes first,

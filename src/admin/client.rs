@@ -281,9 +281,10 @@ impl Client {
 }
 
 fn authorization_header(token: &str) -> Result<HeaderValue, ClientError> {
-    let mut value = HeaderValue::try_from(format!("Bearer {token}")).map_err(|_| {
-        ClientError::Credentials("the token contains invalid characters".to_owned())
-    })?;
+    let mut value =
+        HeaderValue::from_bytes(format!("Bearer {token}").as_bytes()).map_err(|_| {
+            ClientError::Credentials("the token contains invalid characters".to_owned())
+        })?;
     value.set_sensitive(true);
     Ok(value)
 }

@@ -66,7 +66,9 @@ def certificate(file, host):
 
 
 def host(name, address):
+    # With duplicate address detection, an address appears late, and Chromium aborts its requests at that change.
     run(f"""ip netns add {name}; ip link add name {name} type veth peer name eth0 netns {name}
+        [ ! -d /proc/sys/net/ipv6 ] || ip netns exec {name} sh -c 'echo 0 >/proc/sys/net/ipv6/conf/eth0/accept_dad'
         ip link set {name} master switch up; ip -n {name} address add {address}/24 dev eth0
         ip -n {name} link set eth0 up; ip -n {name} link set lo up; ip -n {name} route add 10.0.0.0/24 via {HERE}""")
 

@@ -31,7 +31,7 @@ class Page:
         self.pipe.settimeout(PATIENCE)
         line = f"exec chromium {' '.join(flags.split())} {more_flags} 3<&0 4>&0 >chromium.log 2>&1"  # a scene is root
         subprocess.Popen([*(node.on_host if node else []), "sh", "-c", line], stdin=theirs)
-        self.unread, self.faults = b"", []
+        self.unread, self.faults, self.errors = b"", [], []
         self.open(url)
 
     def open(self, url):
@@ -56,6 +56,7 @@ class Page:
             text, self.unread = self.unread.split(b"\0", 1)
             if re.search(rb'exceptionThrown|"source":"security"', text):
                 self.faults.append(text)
+            self.errors += re.findall(rb"net::ERR_\w+", text)
             if "id" in (said := json.loads(text)):
                 return said.get("result", {})
 
@@ -64,7 +65,11 @@ class Page:
 
     async def shows(self, selector, pattern=""):
         script = f"[...document.querySelectorAll({selector!r})].filter(it => it.checkVisibility()).map(it => it.textContent)"
-        await until(f"{selector} shows {pattern}", lambda: any(re.search(pattern, text) for text in self.value(script) or []))
+        try:
+            await until("", lambda: any(re.search(pattern, text) for text in self.value(script) or []))
+        except AssertionError:
+            text = self.value("document.body.innerText")
+            raise AssertionError(f"{selector} does not show {pattern}: {text!r}, {self.errors[-5:]}") from None
 
     def click(self, selector):
         """A redraw can move the element before the click arrives. That click is cancelled, and repeated."""

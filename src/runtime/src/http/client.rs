@@ -131,13 +131,14 @@ impl PooledConnection {
         if !has_own(USER_AGENT) {
             request = request.header(USER_AGENT, HeaderValue::from_static(agent));
         }
+        // Values are passed as bytes, because a string must be ASCII, which a cookie need not be.
         if !has_own(AUTHORIZATION)
             && let Some(authorization) = authorization
         {
-            request = request.header(AUTHORIZATION, authorization);
+            request = request.header(AUTHORIZATION, authorization.as_bytes());
         }
         for (name, value) in content.headers {
-            request = request.header(name, value);
+            request = request.header(name, value.as_bytes());
         }
 
         let body = Either::Left(Full::new(content.body));
