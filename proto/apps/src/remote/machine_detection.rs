@@ -8,22 +8,21 @@ use super::events::{AppEvent, truncate};
 use super::legs::Legs;
 use super::party::PartyId;
 use super::party_stream::Stream;
-use super::setup::LegSetup;
-use super::streams::NO_ENGINE;
+use super::stream_end_cause::NO_ENGINE;
 use crate::common::Ms;
-use crate::media::commands::StreamPhase;
+use crate::media::commands::{LineId, StreamPhase};
 use crate::media::detection::{AnsweredBy, DetectionOptions, DetectionStage};
 
 /// Stands in place of a bot's URL in a detector's stream.
 const DETECTOR_URL: &str = "detector:";
 
-/// Gives a party that is about to be dialled its detector.
-pub(super) fn start(setup: &mut LegSetup<'_>, party_id: PartyId, detect: &Detect) {
-    let number = setup.legs.numbers.next();
-    let party = &mut setup.legs.parties[party_id];
+/// Gives a party that is about to be dialled its detector, whose stream has this ID.
+pub(super) fn start(legs: &mut Legs<'_>, party_id: PartyId, id: LineId, detect: &Detect) {
+    let number = legs.numbers.next();
+    let party = &mut legs.parties[party_id];
     party.detector = Some(Box::new(Stream {
         detection: Some(detect.options()),
-        ..Stream::internal_listener(DETECTOR_URL, number, setup.engine.new_line(), party.name())
+        ..Stream::internal_listener(DETECTOR_URL, number, id, party.name())
     }));
 }
 

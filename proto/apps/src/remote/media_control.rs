@@ -14,7 +14,7 @@ use super::legs::Legs;
 use super::open_streams::OpenStreams;
 use super::party::{Party, PartyId};
 use super::spooled_recordings::SpooledRecordings;
-use super::streams::NO_ENGINE;
+use super::stream_end_cause::NO_ENGINE;
 use super::task_payloads::MEDIA_TASK;
 use super::uploads::Uploads;
 use super::{filler, peer_profile};

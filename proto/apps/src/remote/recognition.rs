@@ -17,7 +17,7 @@ use super::legs::Legs;
 use super::party::PartyId;
 use super::setup::LegSetup;
 use super::speech_input::{Progress, RepeatablePrompts, SpeechInput, SpeechListener};
-use super::streams::NO_ENGINE;
+use super::stream_end_cause::NO_ENGINE;
 use crate::common::Ms;
 use crate::media::commands::StreamPhase;
 use crate::media::speech::{NO_RECOGNISER, SpeechStage};

@@ -211,7 +211,7 @@ impl LegSetup<'_> {
         });
 
         if let Some(detect) = detect {
-            machine_detection::start(self, party_id, &detect);
+            machine_detection::start(&mut self.legs, party_id, self.engine.new_line(), &detect);
         }
         if let Some(partner) = self.legs.parties.partner_of(party_id) {
             self.legs.parties.set_kept(party_id, partner, &keep.0);

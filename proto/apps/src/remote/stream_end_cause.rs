@@ -4,6 +4,8 @@
 use super::events::truncate;
 use crate::media::conference::ROOM_FULL;
 
+pub(super) const NO_ENGINE: &str = "no [[media]] engine is configured";
+
 /// Why a stream ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StreamEnd<'a> {

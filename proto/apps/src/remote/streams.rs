@@ -13,13 +13,12 @@ use super::legs::Legs;
 use super::party::{Party, PartyId};
 use super::party_stream::{Slot, Stream};
 use super::setup::LegSetup;
-use super::stream_end_cause::StreamEnd;
+use super::stream_end_cause::{NO_ENGINE, StreamEnd};
 use super::task_payloads::CONNECT_TASK;
 use crate::media::commands::CONNECT_BOT;
 
 /// The maximum number of listeners of one leg.
 const LISTENERS_MAX: usize = 4;
-pub(super) const NO_ENGINE: &str = "no [[media]] engine is configured";
 
 /// Returns the user part of a SIP URI or the number of a tel URI, without parameters.
 pub(super) fn number_of(uri: &str) -> String {
