@@ -32,6 +32,7 @@ mod in_dialog;
 mod legs;
 mod mark;
 pub mod media_relay;
+mod nat;
 mod offer_answer;
 mod outcome;
 mod peer_profiles;

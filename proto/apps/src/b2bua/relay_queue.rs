@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use super::attempt::respond_to_caller;
 use super::legs::ack_with_previous_sdp;
 use super::state::{State, TransferStage};
-use super::{forking, in_dialog, peer_profiles, relay_need, replacement};
+use super::{forking, in_dialog, nat, peer_profiles, replacement};
 use crate::common::{Body, Fields, in_dialog_request, is_ipv6_target, retry_later};
 use crate::media::commands::MediaProfile;
 use crate::media::interworking::{self, Offerer, Recipient};
@@ -466,7 +466,7 @@ pub(super) fn flush(router: &dyn Router, call: &mut Call<'_, Relayed>) -> Result
         if let Some(leg) = leg.filter(|leg| leg.ended().is_none()) {
             // A UA behind NAT must get no packet from an old session after a new offer. PJSIP would
             // reply to that source, and the new session would never learn its address.
-            if message.mark().is_some() && relay_need::is_behind_nat(leg.dialog()) {
+            if message.mark().is_some() && nat::is_behind_nat(leg.dialog()) {
                 call.state.free_retired()?;
             }
             send(router, &mut call.at(message.to), session, message.content)
