@@ -78,7 +78,7 @@ async def call_queue(site, is_thorough):
     del bob.objection
     await second.gets(EXPERT)
     await second.end()
-    await site.rest()
+    await deployment.rest()
     await studio.empty()
     key = listed["calls"][0]["call"], listed["calls"][1]["call"]
     parts = [

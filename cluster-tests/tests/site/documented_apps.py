@@ -138,10 +138,18 @@ class Deployment:
         await action
         await self.start_application()
 
+    async def rest(self):
+        """After the failure of a second node, only that has the audio of the first failover. The
+        upload of a recording then waits for it (SIP.md S12.2)."""
+        while self.is_thorough and self.dead_nodes:
+            self.dead_nodes.pop().start()
+            await self.site.meet()
+        await self.site.rest()
+
     async def finish(self, phone):
         await phone.hears("BYE")
         assert phone.notes()[-1] == SPEECH["Goodbye"][0], phone.notes()
-        await self.site.rest()
+        await self.rest()
         await self.studio.empty()
         assert "Traceback" not in written("application"), written("application")
 
