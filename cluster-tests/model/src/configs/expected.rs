@@ -38,6 +38,7 @@ pub(crate) fn expected(name: &str) -> Expected {
         "Y kept",
         "V room kept",
         "M kept",
+        "Q kept",
     ];
     if holds.iter().any(|letter| name.starts_with(letter)) {
         Expected::Holds
@@ -129,6 +130,13 @@ const VIOLATIONS: &[(&str, Invariants, usize)] = &[
     ("V room -in_order", Invariants::STREAM_UNSETTLED, 1_000_000),
     ("V room -stays", Invariants::NEEDLESS_MOVE, 1_000_000),
     ("V room -in_use", Invariants::NEEDLESS_MOVE, 1_048_143),
+    ("Q -revision", Invariants::TWO_CALLERS, 1_000_000),
+    ("Q -term", Invariants::TWO_CALLERS, 1_000_000),
+    ("Q -committed", Invariants::TWO_CALLERS, 1_000_000),
+    ("Q -settle", Invariants::TWO_CALLERS, 1_000_000),
+    ("Q -moved", Invariants::TWO_CALLERS, 1_000_000),
+    ("Q -epoch", Invariants::TWO_CALLERS, 1_000_000),
+    ("Q -barrier", Invariants::TWO_CALLERS, 1_000_000),
     ("P -initiative", Invariants::FALSE_CDR, 200_000),
     ("P -contact", Invariants::FALSE_CDR, 200_000),
     ("P -lineage", Invariants::ROLLED_BACK, 200_000),

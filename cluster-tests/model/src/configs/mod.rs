@@ -11,6 +11,7 @@
 //! - M: members with mixed versions of an application.
 //! - N, NW and NX: named records.
 //! - P: a call across a partition and its heal.
+//! - Q: the hosts of a queue.
 //! - R: recovery from stores.
 //! - S: call setup.
 //! - U: a first record whose owner is unplugged.
@@ -58,6 +59,7 @@ pub(crate) fn all() -> Vec<Configuration> {
         submodels::stepping_aside,
         submodels::stream_hosts,
         submodels::room_hosts,
+        submodels::queue_hosts,
         submodels::divergences,
         submodels::mixed_versions,
     ] {

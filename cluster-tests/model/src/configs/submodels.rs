@@ -4,8 +4,8 @@ use super::table::{ALL, Method, Table, with};
 use crate::invariant::Invariants;
 use crate::rules::Rules;
 use crate::{
-    divergence, duplicate_invite, early_adoption, first_record, room_host, setup, state_versions,
-    step_aside, stores, stream_host, witnesses,
+    divergence, duplicate_invite, early_adoption, first_record, queue_host, room_host, setup,
+    state_versions, step_aside, stores, stream_host, witnesses,
 };
 
 pub(super) fn setups(table: &mut Table) {
@@ -237,6 +237,32 @@ pub(super) fn room_hosts(table: &mut Table) {
             Rules::kept(),
             Invariants::STREAM_UNSETTLED.and(Invariants::NEEDLESS_MOVE),
         );
+    }
+}
+
+pub(super) fn queue_hosts(table: &mut Table) {
+    let kept = queue_host::Rules {
+        revision: true,
+        term: true,
+        committed: true,
+        settle: true,
+        moved: true,
+        epoch: true,
+        barrier: true,
+    };
+
+    for (name, rules) in [
+        ("Q kept", kept),
+        ("Q -revision", with!(kept, revision: false)),
+        ("Q -term", with!(kept, term: false)),
+        ("Q -committed", with!(kept, committed: false)),
+        ("Q -settle", with!(kept, settle: false)),
+        ("Q -moved", with!(kept, moved: false)),
+        ("Q -epoch", with!(kept, epoch: false)),
+        ("Q -barrier", with!(kept, barrier: false)),
+    ] {
+        let method = Method::QueueHost(rules);
+        table.add(name, method, Rules::kept(), Invariants::TWO_CALLERS);
     }
 }
 

@@ -3,8 +3,8 @@
 use crate::invariant::Invariants;
 use crate::rules::Rules;
 use crate::{
-    divergence, duplicate_invite, early_adoption, first_record, room_host, setup, state_versions,
-    step_aside, stores, stream_host, witnesses,
+    divergence, duplicate_invite, early_adoption, first_record, queue_host, room_host, setup,
+    state_versions, step_aside, stores, stream_host, witnesses,
 };
 
 /// Copies a set of rules and changes some of its fields.
@@ -40,6 +40,8 @@ pub(crate) enum Method {
     StreamHost(stream_host::Rules),
     /// A search of the hosts of one conference room.
     RoomHost(room_host::Rules),
+    /// A search of the hosts of a queue.
+    QueueHost(queue_host::Rules),
     /// The model of a call across a partition.
     Divergence(divergence::Rules),
     /// The model of members that cannot read a call's state.
