@@ -1,47 +1,40 @@
-// A client for the `[api]` listener: starts, signals and reads calls. index.d.ts documents it.
+// A client for the `[api]` listener: starts, signals and reads calls, controls rooms and queues.
+// index.d.ts documents it.
 'use strict'
-const http = require('node:http')
-const https = require('node:https')
-const { text } = require('node:stream/consumers')
+const { randomUUID } = require('node:crypto')
+const { ApiError, Members, TooManyRequests } = require('./members.js')
 
-/** @param {string} [app] */
-const query = app => app ? `?app=${encodeURIComponent(app)}` : ''
-
-class ApiError extends Error {
-  /** @param {number} status @param {string} reason */
-  constructor(status, reason) {
-    super(`${status}: ${reason}`)
-    this.status = status
-  }
+/** @param {string} [app] @param {number} [skip] */
+function query(app, skip) {
+  const given = [app && `app=${encodeURIComponent(app)}`, skip && `skip=${skip}`].filter(Boolean)
+  return given.length ? `?${given.join('&')}` : ''
 }
 
 class Api {
-  #url
-  #token
-  #ca
-  #timeoutMs
+  #members
 
   /**
-   * @param {string} url
+   * @param {string | string[]} urls
    * @param {string} [token]
    * @param {{ ca?: string | Buffer, timeoutMs?: number }} [options]
    */
-  constructor(url, token, { ca, timeoutMs = 30_000 } = {}) {
-    this.#url = url.replace(/\/$/, '')
-    this.#token = token
-    this.#ca = ca
-    this.#timeoutMs = timeoutMs
+  constructor(urls, token, options = {}) {
+    this.#members = new Members([urls].flat(), token, options)
   }
 
   /** @param {string | string[]} to @param {{ idempotencyKey?: string }} [options] */
   async startCall(to, { idempotencyKey, ...options } = {}) {
-    return (await this.#request('calls', JSON.stringify({ to, ...options }), idempotencyKey)).call
+    return (await this.#postOnce('calls', { to, ...options }, idempotencyKey)).call
+  }
+
+  /** @param {string} call */
+  async cancelCall(call) {
+    await this.#find(`calls/${encodeURIComponent(call)}`, 'DELETE')
   }
 
   /** @param {string} call @param {unknown} body @param {{ idempotencyKey?: string }} [options] */
   async signal(call, body, { idempotencyKey } = {}) {
-    const path = `calls/${encodeURIComponent(call)}/signal`
-    await this.#request(path, JSON.stringify(body ?? null), idempotencyKey)
+    await this.#postOnce(`calls/${encodeURIComponent(call)}/signal`, body ?? null, idempotencyKey)
   }
 
   /** @param {string} call */
@@ -51,12 +44,17 @@ class Api {
 
   /** @param {string} [app] */
   listCalls(app) {
-    return this.#request(`calls${query(app)}`)
+    return this.#members.send({ method: 'GET', path: `calls${query(app)}` })
+  }
+
+  /** @param {string} [app] */
+  events(app) {
+    return this.#members.stream(`events${query(app)}`)
   }
 
   /** @param {string} [app] */
   listConferences(app) {
-    return this.#request(`conferences${query(app)}`)
+    return this.#members.send({ method: 'GET', path: `conferences${query(app)}` })
   }
 
   /** @param {string} room @param {string} [app] */
@@ -66,38 +64,46 @@ class Api {
 
   /** @param {string} room @param {string} action @param {{ app?: string }} [options] */
   async controlConference(room, action, { app, ...options } = {}) {
-    await this.#request(`conferences/${encodeURIComponent(room)}${query(app)}`, JSON.stringify({ action, ...options }))
+    const path = `conferences/${encodeURIComponent(room)}${query(app)}`
+    const body = JSON.stringify({ action, ...options })
+    await this.#members.send({ method: 'POST', path, body, isRepeatable: action !== 'play' })
+  }
+
+  /** @param {string} [app] */
+  listQueues(app) {
+    return this.#members.send({ method: 'GET', path: `queues${query(app)}` })
+  }
+
+  /** @param {string} queue @param {string} [app] @param {{ skip?: number }} [options] */
+  getQueue(queue, app, { skip } = {}) {
+    return this.#find(`queues/${encodeURIComponent(queue)}${query(app, skip)}`)
+  }
+
+  /** @param {string} queue @param {string} agent @param {string} state @param {{ app?: string }} [options] */
+  async setAgent(queue, agent, state, { app } = {}) {
+    const path = `queues/${encodeURIComponent(queue)}/agents${query(app)}`
+    await this.#members.send({ method: 'POST', path, body: JSON.stringify({ agent, state }) })
+  }
+
+  /** @param {string} queue @param {string} [app] */
+  async deleteQueue(queue, app) {
+    await this.#find(`queues/${encodeURIComponent(queue)}${query(app)}`, 'DELETE')
+  }
+
+  /** @param {string} path @param {unknown} body @param {string} [key] */
+  #postOnce(path, body, key) {
+    return this.#members.send({ method: 'POST', path, body: JSON.stringify(body), idempotencyKey: key || randomUUID() })
   }
 
   /** @param {string} path */
-  async #find(path) {
+  async #find(path, method = 'GET') {
     try {
-      return await this.#request(path)
+      return await this.#members.send({ method, path })
     } catch (error) {
       if (error instanceof ApiError && error.status === 404) return null
       throw error
     }
   }
-
-  /** @param {string} path @param {string} [body] @param {string} [idempotencyKey] */
-  async #request(path, body, idempotencyKey) {
-    const headers = {
-      'Content-Type': 'application/json',
-      ...this.#token && { Authorization: `Bearer ${this.#token}` },
-      ...idempotencyKey && { 'Idempotency-Key': idempotencyKey },
-    }
-    const signal = AbortSignal.timeout(this.#timeoutMs)
-    const options = { method: body === undefined ? 'GET' : 'POST', headers, ca: this.#ca, signal }
-    const { request } = this.#url.startsWith('https:') ? https : http
-    /** @type {http.IncomingMessage} */
-    const response = await new Promise((resolve, reject) => {
-      request(`${this.#url}/v1/${path}`, options, resolve).on('error', reject).end(body)
-    })
-    const status = response.statusCode ?? 0
-    const json = await text(response)
-    if (status >= 300) throw new ApiError(status, json.slice(0, 1024))
-    return JSON.parse(json)
-  }
 }
 
-module.exports = { Api, ApiError }
+module.exports = { Api, ApiError, TooManyRequests }

@@ -20,6 +20,7 @@ export interface Cdr {
   legs: {
     leg: string, incoming: boolean, from: string, to: string, call_id: string | null, peer: string | null
     began_ms: number, answered_ms: number | null, ended_ms: number, status: number, cause: Cause | 'failed'
+    queued_ms?: number
   }[]
 }
 
@@ -38,7 +39,7 @@ export interface LegQuality {
 export interface Events {
   incoming: { leg: string, from: string, from_name: string | null, to: string, uri: string, call_id: string, source?: string, peer: string | null, user: string | null, headers: Headers }
   ringing: { leg: string, status: number }
-  answered: { leg: string, status: number, to: string }
+  answered: { leg: string, status: number, to: string, queued_call?: string, queued_ms?: number }
   detected: { leg: string, answered_by: AnsweredBy, ms: number, error?: string }
   redialled: { leg: string, number: number, to: string }
   failed: { leg: string, status: number }
@@ -52,6 +53,9 @@ export interface Events {
   conference_started: { leg: string, room: string, conference_id: string }
   conference_left: { leg: string, room: string, ms: number, why: 'left' | 'stopped' | 'joined' | 'removed' | 'ended' | 'full' | 'failed', error?: string }
   conference_ended: { room: string, conference_id: string }
+  queued: { leg: string, queue: string, position: number, size: number, max: number, wait_s: number, expected_wait_s: number | null, average_wait_s: number }
+  queue_position: { leg: string, queue: string, position: number, size: number, max: number, wait_s: number, expected_wait_s: number | null, average_wait_s: number }
+  dequeued: { leg: string, queue: string, ms: number, why: 'connected' | 'full' | 'timeout' | 'stopped' | 'joined' | 'left', agent?: string }
   request: { leg: string, method: string, type: string | null, body: string }
   done: { leg: string, command: 'request' | 'transfer', status: number | 'unknown' }
   timer: { name: string }
@@ -76,7 +80,7 @@ export interface Commands {
   answer(): this
   /** Refuses the caller: 486 is busy, 404 no such number. */
   reject(status?: number, options?: { headers?: Headers }): this
-  /** Calls one target after the other. Leads to `answered` or `failed`, and with `detect` to `detected`. */
+  /** Calls one target after the other. Leads to `answered` or `failed`, and with `detect` to `detected`. The target `queue:NAME` is the first caller of that queue. */
   dial(to: string | string[], options?: { as?: string, join?: string, keep?: Keep, early_media?: boolean, cut_prompt?: boolean, from?: string, from_name?: string | null, ring_s?: number, on_lost?: 'hangup' | 'redial', headers?: Headers, media?: 'rtp' | 'srtp' | 'webrtc', detect?: Detect }): this
   /** Plays files or URLs in the place of what plays. Leads to `played`. */
   play(sounds: string | string[], options?: OfLeg & { voice?: string, language?: string }): this
@@ -98,8 +102,10 @@ export interface Commands {
   conversation(url?: string | string[] | null, options?: OfLeg & { greeting?: string, parameters?: Record<string, string>, connect_first?: boolean, language?: string, tts_language?: string, stt_language?: string, voice?: string, voices?: Record<string, string>, hints?: string[], pause_s?: number, interruptible?: Inputs, greeting_interruptible?: Inputs, report_while_speaking?: Inputs, preemptible?: boolean, digits?: boolean, events?: ('speaker-events' | 'tokens-played')[] }): this
   /** Puts the leg into a room, or changes its options there. null removes `coach` or `bot`. */
   conference(name: string, options?: OfLeg & { muted?: boolean, hold?: boolean, coach?: { call?: string, leg: string } | null, tone?: boolean, music?: string, start_on_entry?: boolean, end_on_exit?: boolean, max?: number, record?: boolean, pass_digits?: boolean, play?: string | string[], bot?: { url?: string | string[], parameters?: Record<string, string> } | null }): this
+  /** Puts the leg into a queue. Leads to `queued`, `queue_position` and `dequeued`. */
+  enqueue(name: string, options?: OfLeg & { agents?: string[], priority?: number, max?: number, max_wait_s?: number, music?: string, strategy?: 'longest_idle' | 'all', ring_s?: number, wrap_up_s?: number, keep?: boolean }): this
   /** Stops one of these, or all. `name` selects one recording or one listener. */
-  stop(what?: 'play' | 'collect' | 'record' | 'stream' | 'conference', options?: OfLeg & { name?: string }): this
+  stop(what?: 'play' | 'collect' | 'record' | 'stream' | 'conference' | 'queue', options?: OfLeg & { name?: string }): this
   /** Sends a SIP request to the phone. Leads to `done`. */
   request(body?: string, options?: OfLeg & { type?: string, method?: 'INFO' | 'MESSAGE' | 'OPTIONS', headers?: Headers }): this
   /** Asks the phone to call somebody else. Leads to `done`. */
@@ -124,7 +130,7 @@ export class UnreadableVersion extends Error {}
 
 export class App<S = any> {
   /**
-   * `secret` is a line of `secret_file`: with it, questions without its signature are refused.
+   * `secret` is the text of `secret_file`: events that none of its lines has signed are rejected.
    * `version` marks the states that it writes; `reads` names the other versions that it can read.
    */
   constructor(options?: { secret?: string, version?: string, reads?: string[] })
@@ -148,7 +154,7 @@ export class App<S = any> {
 /** The response to `GET /v1/calls/KEY`. */
 export interface CallStatus<S = any> {
   call: string, app: string, from: string, to: string, age_s: number
-  status: 'early' | 'answered' | 'confirmed' | 'legless' | 'ending'
+  status: 'queued' | 'early' | 'answered' | 'confirmed' | 'legless' | 'ending'
   legs?: Legs, bridged?: Record<string, string>, timers?: string[], events?: number, queued?: number
   pending?: { event: string, tries: number } | null, state_version?: string | null, state?: S
 }
@@ -161,29 +167,63 @@ export interface Conference {
   participants?: { call: string, leg: string, muted: boolean, hold: boolean, bot: boolean, coach: { call: string, leg: string } | null }[]
 }
 
+export type AgentState = 'available' | 'ringing' | 'talking' | 'wrapping_up' | 'paused' | 'unreachable'
+
+/** A queue, as a list of queues has it. */
+export interface Queue {
+  app: string, name: string, size: number, max: number
+  longest_wait_s: number, average_wait_s: number, expected_wait_s: number | null
+  /** The legs that have dialled the queue and wait for a caller. */
+  takers: number
+  agent_counts: Record<AgentState, number>
+  totals: { connected: number, waited_ms: number, left: number, refused: number }
+}
+
+/** A queue with its agents, and its callers in the order in which they will be served. */
+export interface QueueDetail extends Queue {
+  agents: { agent: string, state: AgentState, idle_s: number | null }[]
+  callers: { call: string, position: number, priority: number, wait_s: number, assigned: boolean }[]
+}
+
 /** The node rejected a request. `status` is the HTTP status. */
 export class ApiError extends Error { status: number }
+
+/** A backlog is full (429). The request had no effect; repeat it after `retryAfterS`. */
+export class TooManyRequests extends ApiError { retryAfterS: number }
 
 type Idempotent = { idempotencyKey?: string }
 
 /**
- * The API of one member, such as `https://node1:8443`. After a 503 or a broken connection, repeat
- * the request with the same `idempotencyKey`, on any member.
+ * The API of a cluster, at the URLs of its members, such as `https://node1:8443`. After a 503, a
+ * timeout or a broken connection, a request goes to the next member with the same idempotency key,
+ * for about `timeoutMs` in total.
  */
 export class Api {
-  constructor(url: string, token?: string, options?: { ca?: string | Uint8Array, timeoutMs?: number })
-  /** Starts an outbound call and returns its key. */
-  startCall(to: string | string[], options?: Idempotent & { app?: string, state?: unknown, version?: string, as?: string, from?: string, from_name?: string | null, ring_s?: number, on_lost?: 'hangup' | 'redial', headers?: Headers, media?: 'rtp' | 'srtp' | 'webrtc', detect?: Detect }): Promise<string>
+  constructor(urls: string | string[], token?: string, options?: { ca?: string | Uint8Array, timeoutMs?: number })
+  /** Starts an outbound call and returns its key. Throws `TooManyRequests` if too many calls wait for the trunk. */
+  startCall(to: string | string[], options?: Idempotent & { app?: string, state?: unknown, version?: string, wait_s?: number, as?: string, from?: string, from_name?: string | null, ring_s?: number, on_lost?: 'hangup' | 'redial', headers?: Headers, media?: 'rtp' | 'srtp' | 'webrtc', detect?: Detect }): Promise<string>
+  /** Ends a call, also one that waits for its trunk. It may have ended already. */
+  cancelCall(call: string): Promise<void>
   /** Sends a `signal` event to a call. */
   signal(call: string, body: unknown, options?: Idempotent): Promise<void>
   /** Returns the current state of a call, or null if it does not exist any more. */
   getCall<S = any>(call: string): Promise<CallStatus<S> | null>
   /** Returns the application's calls, oldest first. */
   listCalls(app?: string): Promise<{ calls: CallStatus[], more: boolean }>
+  /** Yields the application's events for ever. It misses those during a reconnection. */
+  events(app?: string): AsyncGenerator<Partial<Event> & { call: string, event: keyof Events, do?: object[] }, never>
   /** Returns the application's rooms, and the members that did not respond. */
   listConferences(app?: string): Promise<{ conferences: Conference[], unreachable: string[] }>
   /** Returns a room with its participants, or null if it does not exist. */
   getConference(room: string, app?: string): Promise<Conference | null>
-  /** Changes a participant, plays prompts to the room, controls its recording, or ends it. */
+  /** Changes a participant, plays prompts to the room, controls its recording, or ends it. A `play` that a member may have received is not repeated. */
   controlConference(room: string, action: 'mute' | 'unmute' | 'hold' | 'unhold' | 'remove' | 'play' | 'end' | 'start_recording' | 'pause_recording' | 'resume_recording' | 'stop_recording', options?: { app?: string, call?: string, leg?: string, prompts?: string | string[] }): Promise<void>
+  /** Returns the application's queues. */
+  listQueues(app?: string): Promise<{ queues: Queue[] }>
+  /** Returns a queue with its agents and 1,000 callers after `skip`, or null if it does not exist. */
+  getQueue(queue: string, app?: string, options?: { skip?: number }): Promise<QueueDetail | null>
+  /** Logs an agent in, pauses it or logs it out. `agent` is a target of `dial`. */
+  setAgent(queue: string, agent: string, state: 'available' | 'paused' | 'logged_out', options?: { app?: string }): Promise<void>
+  /** Removes a queue without callers, with its logins, if it exists. */
+  deleteQueue(queue: string, app?: string): Promise<void>
 }

@@ -3,13 +3,13 @@
 'use strict'
 const crypto = require('node:crypto')
 const http = require('node:http')
-const { Api, ApiError } = require('./api.js')
+const { Api, ApiError, TooManyRequests } = require('./api.js')
 const { work } = require('./worker.js')
 
 const EVENTS = ['incoming', 'ringing', 'answered', 'redialled', 'failed', 'digits', 'played', 'recorded',
   'streamed', 'request', 'done', 'timer', 'signal', 'shared', 'left', 'over',
   'conference_joined', 'conference_started', 'conference_left', 'conference_ended', 'speech', 'transcribed',
-  'detected']
+  'detected', 'queued', 'queue_position', 'dequeued']
 const QUESTION_MAX = 1 << 17
 const SIGNATURE_AGE_S = 300
 
@@ -45,6 +45,7 @@ class Call {
   stream(url, options) { return this.#connect('stream', url, options) }
   conversation(url, options) { return this.#connect('conversation', url, options) }
   conference(name, options) { return this.#do({ conference: { name, ...options } }) }
+  enqueue(name, options) { return this.#do({ enqueue: { name, ...options } }) }
   stop(what, options) { return this.#do({ stop: { what, ...options } }) }
   request(body, options) { return this.#do({ request: { body, ...options } }) }
   transfer(to, options) { return this.#do({ transfer: { to, ...options } }) }
@@ -57,14 +58,14 @@ class Call {
 }
 
 class App {
-  #secret
+  #secrets
   #versions
   #handlers = []
 
   constructor(options = {}) {
     // A variable of the environment that is not set must not switch the check off.
     if ('secret' in options && !options.secret?.trim()) throw new TypeError('the secret is empty')
-    this.#secret = options.secret?.trim()
+    this.#secrets = options.secret?.split('\n').map(line => line.trim()).filter(Boolean)
     this.#versions = options.version && [options.version, ...options.reads ?? []]
   }
 
@@ -87,13 +88,13 @@ class App {
   }
 
   isSigned(body, signature) {
-    if (!this.#secret) return true
+    if (!this.#secrets) return true
     const parts = (signature ?? '').split(',').map(part => part.trim().split('='))
     const at = Object.fromEntries(parts).t
     if (!(Math.abs(Date.now() / 1000 - at) <= SIGNATURE_AGE_S)) return false
-    const own = crypto.createHmac('sha256', this.#secret).update(`${at}.`).update(body).digest()
+    const valid = this.#secrets.map(secret => crypto.createHmac('sha256', secret).update(`${at}.`).update(body).digest())
     const macs = parts.filter(([name]) => name === 'v1').map(([, mac]) => Buffer.from(mac ?? '', 'hex'))
-    return macs.some(mac => mac.length === own.length && crypto.timingSafeEqual(mac, own))
+    return valid.some(own => macs.some(mac => mac.length === own.length && crypto.timingSafeEqual(mac, own)))
   }
 
   async respond(body, signature) {
@@ -132,4 +133,4 @@ class App {
   }
 }
 
-module.exports = { Api, ApiError, App, UnreadableVersion }
+module.exports = { Api, ApiError, App, TooManyRequests, UnreadableVersion }

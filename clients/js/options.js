@@ -18,6 +18,7 @@ const OPTIONS = {
   conversation: 'url parameters connect_first greeting language tts_language stt_language voice voices hints pause_s '
     + 'interruptible greeting_interruptible report_while_speaking preemptible digits events leg',
   conference: 'name muted hold coach tone music start_on_entry end_on_exit max record play bot pass_digits leg',
+  enqueue: 'name agents priority max max_wait_s music strategy ring_s wrap_up_s keep leg',
   stop: 'what name leg',
   request: 'method type body headers leg',
   transfer: 'to headers leg',

@@ -54,6 +54,14 @@ export class FakeCall<S = any> {
   endConference(room: string): Promise<void>
   /** The leg is removed from its room through the API. */
   removeFromConference(leg?: string): Promise<void>
+  /** The arguments of `enqueue` of each leg that waits. */
+  readonly queues: Record<string, Record<string, any>>
+  /** The leg, which is the last in its queue, gets this position. */
+  moveInQueue(position: number, leg?: string): Promise<void>
+  /** The leg's queue turns out to be full. */
+  fillQueue(leg?: string): Promise<void>
+  /** An agent that the queue has rung for the leg answers. */
+  connectAgent(agent?: string, leg?: string): Promise<void>
   press(keys: string, leg?: string): Promise<void>
   /** The leg speaks, and the recogniser returns `text`. An empty text stands for a cough. */
   speak(text: string, leg?: string, options?: { confidence?: number }): Promise<void>
@@ -65,7 +73,7 @@ export class FakeCall<S = any> {
   transcribe(text: string, name?: string, options?: { last?: boolean }): Promise<void>
   /** That transcription is given up. */
   failTranscription(name?: string, error?: string): Promise<void>
-  /** The phone that is dialled answers. */
+  /** The phone that is dialled answers, or the queue that is dialled has a caller. */
   pickUp(leg?: string): Promise<void>
   /** The machine detection of a leg that has answered gets this result. */
   detect(answeredBy: AnsweredBy, leg?: string): Promise<void>

@@ -153,6 +153,57 @@ class FakeCall {
     await this.#run()
   }
 
+  get queues() { return Object.fromEntries(this.#legs.filter(leg => leg.queue).map(leg => [leg.name, leg.queue.options])) }
+
+  async moveInQueue(position, name = 'caller') {
+    this.#tellPlace('queue_position', this.#queued(name), position)
+    await this.#run()
+  }
+
+  async fillQueue(name = 'caller') {
+    this.#dequeue(this.#queued(name), 'full')
+    await this.#run()
+  }
+
+  async connectAgent(agent = 'sip:agent@example.com', name = 'caller') {
+    const leg = this.#queued(name), keep = leg.queue.options.keep ? [name] : [], as = this.#freeName('agent')
+    this.#dequeue(leg, 'connected', agent)
+    this.#drop(leg, 'collect')
+    leg.announcing = false
+    this.#dial({ to: agent, as, join: name, keep })
+    await this.pickUp(as)
+  }
+
+  #queued(name) {
+    assert(this.queues[name], `${name} is in no queue`)
+    return this.#named(name)
+  }
+
+  #tellPlace(event, leg, position) {
+    const { options: { name: queue, max = 5000 }, began } = leg.queue, waited = Math.floor((this.#now - began) / 1000)
+    this.#tell(event, leg, { queue, position, size: position, max, wait_s: waited, expected_wait_s: null, average_wait_s: waited })
+  }
+
+  #enqueue(leg, options) {
+    if (leg.queue?.options.name !== options.name) this.#dequeue(leg, 'stopped')
+    if (leg.stage === 'ringing') this.#up(leg)
+    if (hasBot(leg)) this.#streamed(leg, 'stopped')
+    this.#rooms.leave(leg.name, 'stopped')
+    this.#part(leg)
+    const earlier = this.#drop(leg, 'queue')
+    leg.queue = { options, began: earlier?.began ?? this.#now }
+    if ('max_wait_s' in options) {
+      const left = options.max_wait_s - (this.#now - leg.queue.began) / 1000
+      this.#after(Math.max(0, left), `queue ${leg.name}`, () => this.#dequeue(leg, 'timeout'))
+    }
+    if (!earlier) this.#tellPlace('queued', leg, 1)
+  }
+
+  #dequeue(leg, why, agent) {
+    const queue = this.#drop(leg, 'queue')
+    if (queue) this.#tell('dequeued', leg, { queue: queue.options.name, ms: this.#now - queue.began, why, agent })
+  }
+
   async press(keys, name = 'caller') {
     const leg = this.#in('up', name)
     for (const key of keys) {
@@ -211,7 +262,8 @@ class FakeCall {
     const leg = this.#in('dialing', name), { partner } = leg
     this.#drop(leg, 'ring')
     this.#up(leg)
-    this.#tell('answered', leg, { status: 200, to: leg.charge.to })
+    const taken = leg.charge.to.startsWith('queue:') && { queued_call: randomUUID(), queued_ms: 0 }
+    this.#tell('answered', leg, { status: 200, to: leg.charge.to, ...taken })
     if (leg.detect) this.#after(leg.detect.max_s ?? 30, `detect ${name}`, () => this.#detected(leg, 'unknown'))
     if (partner) {
       this.#join(leg, partner)
@@ -426,6 +478,7 @@ class FakeCall {
       case 'shared': return this.#operations.push(value)
       case 'play': case 'collect': case 'record': case 'hold': return leg && this.#prompt(verb, value, leg)
       case 'conference': return leg && this.#conference(leg, value)
+      case 'enqueue': return leg && this.#enqueue(leg, value)
       case 'pause_recording': case 'resume_recording': return this.#pause(verb, value.name, leg)
       case 'stream': return leg && (value.name ? this.#listen(leg, value) : this.#stream(leg, value))
       case 'stop':
@@ -467,6 +520,7 @@ class FakeCall {
     if (means('stream')) this.#streamed(leg, 'stopped')
     if (means('stream')) this.#rooms.endBot(leg.name, 'stopped')
     if (means('conference')) this.#rooms.leave(leg.name, 'stopped')
+    if (means('queue')) this.#dequeue(leg, 'stopped')
   }
 
   #conference(leg, options) {
@@ -474,6 +528,7 @@ class FakeCall {
     if (this.#waiting.some(one => isExit(one) && one.leg === leg.name && one.room === options.name)) {
       return process.emitWarning(`a \`conference\` for '${leg.name}' is skipped, because the leg has just left that room`)
     }
+    this.#dequeue(leg, 'stopped')
     const follows = hasBot(leg) && options.bot && isSameBot(leg.stream.options, options.bot)
     const following = follows ? { ...this.#drop(leg, 'stream'), follows: true } : undefined
     this.#streamed(leg, 'stopped')
@@ -581,11 +636,12 @@ class FakeCall {
     Object.assign(leg.charge, { answered_ms: this.#now, status: 200 })
   }
 
+  #freeName(stem) { return Array.from({ length: 33 }, (_, at) => `${stem}${at ? at + 1 : ''}`).find(name => !this.legs[name]) }
+
   #dial({ to, as, from = '', join, keep, early_media: early, ring_s: ring = 60, detect }) {
-    const free = Array.from({ length: 33 }, (_, at) => `callee${at ? at + 1 : ''}`).find(name => !this.legs[name])
     const partner = join && this.#named(join), targets = [to].flat()
     assert(targets.every(target => target.includes(':')), 'dial: to: expected sip:USER@HOST')
-    const leg = Object.assign(this.#add(as ?? free, 'dialing', from, ''), { partner, targets, early, detect, patience: ring })
+    const leg = Object.assign(this.#add(as ?? this.#freeName('callee'), 'dialing', from, ''), { partner, targets, early, detect, patience: ring })
     checkDetect(detect)
     assert(join || !keep, 'dial: keep requires join')
     if (join) this.#keep([leg.name, join], keep)
@@ -613,6 +669,7 @@ class FakeCall {
     for (const [leg, partner] of pairs) {
       leg.partner = partner
       if (!dialled) leg.held = false
+      if (!dialled) this.#dequeue(leg, 'joined')
       if (!dialled && !leg.stream?.options.listen) this.#streamed(leg, 'joined')
       if (!dialled) this.#rooms.leave(leg.name, 'joined')
       if (leg.stage === 'ringing') this.#up(leg)
@@ -627,6 +684,7 @@ class FakeCall {
     this.#endListeners(leg, 'left')
     this.#streamed(leg, 'left')
     this.#rooms.leave(leg.name, 'left')
+    this.#dequeue(leg, 'left')
     const [collect] = ['collect', 'play', 'ring', 'detect'].map(kind => this.#drop(leg, kind))
     this.#legs = this.#legs.filter(one => one !== leg)
     Object.assign(leg.charge, { ended_ms: this.#now, cause, status: leg.charge.status ?? status })

@@ -4,7 +4,7 @@ const { randomBytes } = require('node:crypto')
 const { setTimeout: sleep } = require('node:timers/promises')
 
 const [TEXT, CLOSE, PING, PONG] = [1, 8, 9, 10]
-const SILENCE_MS = 30000 // a member pings more often than that
+const SILENCE_MS = 12000 // A member pings every 5 s, and an event waits for 20 s by default.
 
 function connect(url, token, ca) {
   const where = new URL(url.replace(/^ws/, 'http'))

@@ -165,3 +165,26 @@ test('a fifth listener fails, and a paused recording outlasts silence', async ()
   assert.deepEqual(call.events.slice(1).map(event => [event.name, event.why]), [['e', 'failed'], ['b', 'failed']])
   assert.deepEqual([Object.keys(call.listeners.caller), call.recordings], [['a', 'c', 'd'], { message: 'paused' }])
 })
+
+test('each line of a secret file is a secret', () => {
+  const app = new App({ secret: '\ufeffold \r\n\r\nnew\r\n' }), now = Math.floor(Date.now() / 1000)
+  for (const [secret, isValid] of [['old', true], ['new', true], ['', false], ['old\nnew', false]]) {
+    const mac = createHmac('sha256', secret).update(`${now}.{}`).digest('hex')
+    assert.equal(app.isSigned('{}', `t=${now}, v1=${mac}`), isValid, secret)
+  }
+  assert.throws(() => new App({ secret: '\ufeff\r\n' }), /empty/)
+})
+
+test('a caller moves in its queue, and is connected or finds it full', async () => {
+  const app = new App()
+    .on('incoming', call => call.enqueue('support', { keep: true }))
+    .on('queue_position', call => call.say(`Number ${call.position}.`))
+    .on('dequeued', { why: 'full' }, call => call.hangup())
+  const [call, refused] = [await FakeCall.incoming(app), await FakeCall.incoming(app)]
+  await call.moveInQueue(2)
+  await call.connectAgent()
+  assert.deepEqual([call.heard.caller, call.joined, call.queues], [['say:Number 2.'], ['caller', 'agent'], {}])
+  await call.hangUp('agent')
+  await refused.fillQueue()
+  assert.deepEqual([call.legs, refused.over], [{ caller: 'up' }, true])
+})

@@ -20,7 +20,7 @@ from .filters import check_filter
 Event = Literal["incoming", "ringing", "answered", "failed", "digits", "played", "recorded",
                 "request", "done", "timer", "signal", "redialled", "streamed", "shared", "left", "over",
                 "conference_joined", "conference_started", "conference_left", "conference_ended",
-                "speech", "transcribed", "detected"]
+                "speech", "transcribed", "detected", "queued", "queue_position", "dequeued"]
 Handler = Callable[[Call], None]
 
 QUESTION_MAX = 1 << 17
@@ -44,15 +44,16 @@ def _describe(error: Exception) -> str:
 class App:
     """An application. It is a WSGI application too.
 
-    `secret` is a line of `secret_file`: with it, questions without its signature are refused.
+    `secret` is the text of `secret_file`: events that none of its lines has signed are rejected.
     `version` marks the states that it writes; `reads` names the other versions that it can read.
     """
 
     def __init__(self, *, secret: str | None = None, version: str | None = None,
                  reads: Sequence[str] = ()) -> None:
-        if secret is not None and not secret.strip():
+        lines = (secret or "").removeprefix("\ufeff").split("\n")
+        self._secrets = [line.strip().encode() for line in lines if line.strip()]
+        if secret is not None and not self._secrets:
             raise ValueError("the secret is empty")
-        self._secret = secret and secret.strip()
         self._versions = [] if version is None else [version, *reads]
         self._handlers: list[tuple[dict[str, Any], Handler]] = []
 
@@ -92,14 +93,16 @@ class App:
 
     def is_signed(self, body: bytes, signature: str | None) -> bool:
         """Whether `signature`, the header field Callring-Signature, fits the body and is fresh."""
-        if self._secret is None:
+        if not self._secrets:
             return True
         parts = [part.strip().partition("=")[::2] for part in (signature or "").split(",")]
         at = dict(parts).get("t", "")[:12]
         if not at.isdecimal() or abs(time.time() - int(at)) > SIGNATURE_AGE_S:
             return False
-        own = hmac.digest(self._secret.encode(), at.encode() + b"." + body, "sha256").hex().encode()
-        return any(name == "v1" and hmac.compare_digest(own, mac.encode()) for name, mac in parts)
+        signed = at.encode() + b"." + body
+        valid = [hmac.digest(secret, signed, "sha256").hex().encode() for secret in self._secrets]
+        macs = [mac.encode() for name, mac in parts if name == "v1"]
+        return any(hmac.compare_digest(own, mac) for own in valid for mac in macs)
 
     def respond(self, body: bytes, signature: str | None) -> tuple[int, bytes]:
         """Status and body for a POST, whichever web framework has taken it."""

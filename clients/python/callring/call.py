@@ -58,6 +58,16 @@ class Call:
     room: str
     conference_id: str
     participants: int
+    queue: str
+    position: int
+    size: int
+    max: int
+    wait_s: int
+    expected_wait_s: int | None
+    average_wait_s: int
+    agent: str | None = None
+    queued_call: str | None = None
+    queued_ms: int | None = None
     cause: str
     ago_ms: int | None = None
     error: str | None = None
@@ -100,7 +110,8 @@ class Call:
              detect: Mapping[str, Any] | None = None) -> None:
         """Calls one target after the other. Leads to `answered` or `failed`.
 
-        With `detect`, which may be empty, `detected` then tells a person from a machine.
+        With `detect`, which may be empty, `detected` then tells a person from a machine. The target
+        `queue:NAME` is the first caller of that queue.
         """
         self._do("dial", to=to, as_=as_, join=join, from_=from_, ring_s=ring_s, headers=headers,
                  media=media, from_name=from_name, keep=keep, early_media=early_media, on_lost=on_lost,
@@ -191,7 +202,17 @@ class Call:
         given = {"coach": coach, "bot": bot}
         self.commands[-1]["conference"].update({key: one for key, one in given.items() if one is not ...})
 
-    def stop(self, what: Literal["play", "collect", "record", "stream", "conference"] | None = None, *,
+    def enqueue(self, name: str, *, agents: Sequence[str] | None = None, priority: int | None = None,
+                max: int | None = None, max_wait_s: float | None = None, music: str | None = None,
+                strategy: Literal["longest_idle", "all"] | None = None, ring_s: float | None = None,
+                wrap_up_s: float | None = None, keep: bool | None = None,
+                leg: str | None = None) -> None:
+        """Puts the leg into a queue. Leads to `queued`, `queue_position` and `dequeued`."""
+        self._do("enqueue", leg, name=name, agents=[agents] if isinstance(agents, str) else agents,
+                 priority=priority, max=max, max_wait_s=max_wait_s, music=music, strategy=strategy,
+                 ring_s=ring_s, wrap_up_s=wrap_up_s, keep=keep)
+
+    def stop(self, what: Literal["play", "collect", "record", "stream", "conference", "queue"] | None = None, *,
              name: str | None = None, leg: str | None = None) -> None:
         """Stops one of these, or all. `name` selects one recording or one listener."""
         self._do("stop", leg, what=what, name=name)

@@ -55,6 +55,16 @@ _COMMON_FIELDS = {
 }
 _AFTER_PROMPT = {"leg": _TEXT, "prompt_failed": _optional(_OBJECT)}
 _ROOM = {"room": _TEXT, "conference_id": _TEXT}
+_PLACE = {
+    "leg": _TEXT,
+    "queue": _TEXT,
+    "position": _NUMBER,
+    "size": _NUMBER,
+    "max": _NUMBER,
+    "wait_s": _NUMBER,
+    "expected_wait_s": _optional(_NUMBER),
+    "average_wait_s": _NUMBER,
+}
 
 # The fields of each event, by their attribute names in `Call`.
 FIELDS: dict[str, dict[str, _Values]] = {
@@ -71,7 +81,13 @@ FIELDS: dict[str, dict[str, _Values]] = {
         "headers": _OBJECT,
     },
     "ringing": {"leg": _TEXT, "status": _NUMBER},
-    "answered": {"leg": _TEXT, "status": _NUMBER, "to": _TEXT},
+    "answered": {
+        "leg": _TEXT,
+        "status": _NUMBER,
+        "to": _TEXT,
+        "queued_call": _optional(_TEXT),
+        "queued_ms": _optional(_NUMBER),
+    },
     "detected": {
         "leg": _TEXT,
         "answered_by": _one_of(
@@ -132,6 +148,15 @@ FIELDS: dict[str, dict[str, _Values]] = {
         "error": _optional(_TEXT),
     },
     "conference_ended": _ROOM,
+    "queued": _PLACE,
+    "queue_position": _PLACE,
+    "dequeued": {
+        "leg": _TEXT,
+        "queue": _TEXT,
+        "ms": _NUMBER,
+        "why": _one_of("connected", "full", "timeout", "stopped", "joined", "left"),
+        "agent": _optional(_TEXT),
+    },
     "request": {"leg": _TEXT, "method": _TEXT, "type": _optional(_TEXT), "body": _TEXT},
     "done": {
         "leg": _TEXT,

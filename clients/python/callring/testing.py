@@ -28,6 +28,8 @@ class _Leg:
     records: list[dict[str, Any]] = field(default_factory=list)
     stream: dict[str, Any] | None = None
     stream_began: int | None = None
+    queue: dict[str, Any] | None = None
+    queue_began: int = 0
     listeners: dict[str, Bot] = field(default_factory=dict)
     held: bool = False
     early_media: bool = False
@@ -232,6 +234,66 @@ class FakeCall:
         self._rooms.leave(leg, "removed", self._now)
         self._run()
 
+    @property
+    def queues(self) -> dict[str, dict[str, Any]]:
+        """The arguments of `enqueue` of each leg that waits."""
+        return {name: leg.queue for name, leg in self._legs.items() if leg.queue is not None}
+
+    def move_in_queue(self, position: int, leg: str = "caller") -> None:
+        """The leg, which is the last in its queue, gets this position."""
+        self._tell_place("queue_position", leg, position)
+        self._run()
+
+    def fill_queue(self, leg: str = "caller") -> None:
+        """The leg's queue turns out to be full."""
+        self._queue_of(leg)
+        self._dequeue(leg, "full")
+        self._run()
+
+    def connect_agent(self, agent: str = "sip:agent@example.com", leg: str = "caller") -> None:
+        """An agent that the queue has rung for the leg answers."""
+        keep = [leg] if self._queue_of(leg).get("keep") else []
+        name = self._free_name("agent")
+        self._dequeue(leg, "connected", agent=agent)
+        self._legs[leg].collect, self._legs[leg].announcing = None, False
+        self._stop_clocks(leg, "collect")
+        self._dial({"to": agent, "as": name, "join": leg, "keep": keep})
+        self.pick_up(name)
+
+    def _queue_of(self, name: str) -> dict[str, Any]:
+        assert name in self.queues, f"{name} is in no queue"
+        return self.queues[name]
+
+    def _tell_place(self, event: str, name: str, position: int) -> None:
+        queue, wait_s = self._queue_of(name), (self._now - self._legs[name].queue_began) // 1000
+        self._tell(event, name, queue=queue["name"], position=position, size=position, max=queue.get("max", 5000),
+                   wait_s=wait_s, expected_wait_s=None, average_wait_s=wait_s)
+
+    def _enqueue(self, name: str, arguments: dict[str, Any]) -> None:
+        leg = self._legs[name]
+        is_new = self.queues.get(name, {}).get("name") != arguments["name"]
+        if is_new:
+            self._dequeue(name, "stopped")
+            leg.queue_began = self._now
+        if self._has_bot(name):
+            self._streamed(name, "stopped")
+        self._rooms.leave(name, "stopped", self._now)
+        self._part(name)
+        leg.queue = arguments
+        self._stop_clocks(name, "queue")
+        if "max_wait_s" in arguments:
+            left_s = arguments["max_wait_s"] - (self._now - leg.queue_began) / 1000
+            self._after(max(0, left_s), "queue", name, self._dequeue, "timeout")
+        if is_new:
+            self._tell_place("queued", name, 1)
+
+    def _dequeue(self, name: str, why: str, **more: str) -> None:
+        leg = self._legs[name]
+        if leg.queue is not None:
+            self._tell("dequeued", name, queue=leg.queue["name"], ms=self._now - leg.queue_began, why=why, **more)
+        leg.queue = None
+        self._stop_clocks(name, "queue")
+
     def press(self, keys: str, leg: str = "caller") -> None:
         """Presses keys, one after the other."""
         own = self._in("up", leg)
@@ -301,11 +363,12 @@ class FakeCall:
         self.send("transcribed", name=name, last=last, **fields)
 
     def pick_up(self, leg: str = "callee") -> None:
-        """The phone that is dialled answers."""
+        """The phone that is dialled answers, or the queue that is dialled has a caller."""
         own = self._in("dialing", leg)
         self._stop_clocks(leg, "ring")
         self._up(leg)
-        self._tell("answered", leg, status=200, to=own.charge["to"])
+        taken = {"queued_call": uuid.uuid4().hex, "queued_ms": 0} if own.charge["to"].startswith("queue:") else {}
+        self._tell("answered", leg, status=200, to=own.charge["to"], **taken)
         if own.detect is not None:
             self._after(own.detect.get("max_s", 30), "detect", leg, self._detected, "unknown")
         if partner := own.partner:
@@ -549,7 +612,7 @@ class FakeCall:
                 self._waiting = deque(one for one in self._waiting if one != {"event": "timer", "name": timer})
                 if seconds is not None:
                     self._after(seconds, "timer", timer, lambda it: self._tell("timer", name=it))
-        elif verb in ("play", "collect", "record", "stream", "conference", "hold", "stop"):
+        elif verb in ("play", "collect", "record", "stream", "conference", "enqueue", "hold", "stop"):
             if name in self._legs:
                 self._prompt(verb, value, name)
         else:
@@ -581,7 +644,10 @@ class FakeCall:
             leg.records.insert(len(leg.records) * (new.get("scope") == "leg"), new)
             if sum(len(one.records) for one in self._legs.values()) > 8:
                 self._recorded(name, "failed", [new])
+        elif verb == "enqueue":
+            self._enqueue(name, value)
         elif verb == "conference":
+            self._dequeue(name, "stopped")
             bot = None
             if self._has_bot(name) and value.get("bot") is not None and is_same_bot(leg.stream or {}, value["bot"]):
                 bot, leg.stream = Bot(leg.stream or {}, leg.stream_began, follows=True), None
@@ -619,6 +685,8 @@ class FakeCall:
                 self._rooms.end_bot(name, "stopped", self._now)
             if value.get("what", "conference") == "conference":
                 self._rooms.leave(name, "stopped", self._now)
+            if value.get("what", "queue") == "queue":
+                self._dequeue(name, "stopped")
 
     def _has_bot(self, name: str) -> bool:
         stream = self._legs[name].stream
@@ -716,9 +784,11 @@ class FakeCall:
         self._legs[name].stage = "up"
         self._legs[name].charge.update(answered_ms=self._now, status=200)
 
+    def _free_name(self, stem: str) -> str:
+        return next(one for one in (stem, *(f"{stem}{count}" for count in range(2, 34))) if one not in self._legs)
+
     def _dial(self, dial: dict[str, Any]) -> None:
-        names = ["callee", *(f"callee{count}" for count in range(2, 34))]
-        name = dial.get("as") or next(one for one in names if one not in self._legs)
+        name = dial.get("as") or self._free_name("callee")
         leg = self._add(name, "dialing", dial.get("from", ""), "")
         leg.targets, leg.partner = _listed(dial["to"]), dial.get("join")
         _check_detect(dial.get("detect"))
@@ -759,6 +829,8 @@ class FakeCall:
         for name, partner in dialled or pairs:
             self._legs[name].partner = partner
             self._legs[name].held &= bool(dialled)
+            if not dialled:
+                self._dequeue(name, "joined")
             if not dialled and not self.streams.get(name, {}).get("listen"):
                 self._streamed(name, "joined")
                 self._rooms.leave(name, "joined", self._now)
@@ -772,6 +844,7 @@ class FakeCall:
         self._end_listeners(name, "left")
         self._streamed(name, "left")
         self._rooms.leave(name, "left", self._now)
+        self._dequeue(name, "left")
         self._stop_clocks(name, "play", "collect", "ring", "detect")
         leg = self._legs.pop(name)
         if name == "caller" and self._was_ringing:

@@ -17,7 +17,7 @@ from typing import Any, Callable, Sequence
 from urllib.parse import urlsplit
 
 TEXT, CLOSE, PING, PONG = 1, 8, 9, 10
-SILENCE_S = 30  # a member pings more often than that
+SILENCE_S = 12  # A member pings every 5 s, and an event waits for 20 s by default.
 
 log = logging.getLogger("callring")
 

@@ -235,3 +235,28 @@ class Library(unittest.TestCase):
             mac = hmac.digest(secret, b"%d." % at + body, "sha256").hex()
             self.assertEqual(app.respond(body, f"t={at}, v1=00, v1={mac}")[0], status)
         self.assertEqual(app.respond(b"{}", None)[0], 401)
+
+    def test_each_line_of_a_secret_file_is_a_secret(self):
+        app, now = App(secret="\ufeffold \r\n\r\nnew\r\n"), int(time.time())
+        for secret, is_valid in (b"old", True), (b"new", True), (b"", False), (b"old\nnew", False):
+            mac = hmac.digest(secret, b"%d.{}" % now, "sha256").hex()
+            self.assertEqual(app.is_signed(b"{}", f"t={now}, v1={mac}"), is_valid, secret)
+        self.assertRaisesRegex(ValueError, "empty", App, secret="\ufeff\r\n")
+
+    def test_example_queue_announces_positions_records_and_apologises(self):
+        with mock.patch("sys.argv", ["", "sip:ann@a"]):
+            app = runpy.run_path(str(HERE / "../../examples/call_queue.py"))["app"]
+        call = FakeCall(app)
+        self.assertEqual(call.queues["caller"]["agents"], ["sip:ann@a"])
+        call.move_in_queue(2)
+        self.assertEqual(call.heard["caller"][-1], "say:You are number 2 in the queue.")
+        call.connect_agent("sip:ann@a")
+        self.assertEqual((call.joined, call.queues, call.recordings), ({"caller", "agent"}, {}, {"conversation": "running"}))
+        call.hang_up("agent")
+        self.assertTrue(call.over)
+
+        full, late = FakeCall(app), FakeCall(app)
+        full.fill_queue()
+        for call, seconds in (full, 1), (late, 601):
+            call.wait(seconds)
+            self.assertTrue(call.over and "busy" in call.heard["caller"][-1])

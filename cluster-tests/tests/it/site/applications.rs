@@ -6,6 +6,7 @@ scenarios! {
     "app-callback" => timer_of_a_call_without_legs_survives_owner_failure,
     "app-orders" => call_requested_at_three_members_is_placed_once,
     "app-signals" => signals_reach_the_application_and_the_event_stream,
+    "app-shared-records" => shared_record_has_each_write_once_and_survives_a_member,
     "app-strangers" => api_enforces_token_scopes_and_request_limits,
     "app-pages" => api_without_tokens_rejects_requests_from_browsers,
     "app-responses" => http_status_decides_between_retry_and_fallback,
@@ -32,6 +33,7 @@ scenarios! {
         "full-app-slow" => slow_application_does_not_affect_another,
 
         mod nodejs {
+            "full-app-client-failover" => client_libraries_leave_a_member_that_hangs,
             "full-app-killed" => no_dtmf_is_lost_when_the_application_is_killed,
             "full-app-killed-members" => no_dtmf_is_lost_when_members_are_killed_too,
             "full-app-rolled-urls" => rolling_deployment_of_webhooks_loses_no_event,
