@@ -154,6 +154,8 @@ pub enum Input {
     Logins(Arc<callring_cluster::wire::LoginReport>),
     /// A call's owner searches for a peer's new connection, or a shard has found it.
     PeerConnection(Arc<callring_cluster::wire::PeerConnection>),
+    /// A message about queues from the shard of this node with this index.
+    Queues(u16, Arc<callring_queues::Message>),
     /// The call counts of another shard of this node have changed.
     Counts(Arc<CallCounts>),
     /// The virtual address of the listener at this index has moved to this host. Every shard

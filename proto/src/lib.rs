@@ -19,6 +19,7 @@ pub mod shard;
 pub use callring_app as app;
 pub use callring_base as base;
 pub use callring_cluster as cluster;
+pub use callring_queues as queues;
 pub use callring_sip as sip;
 /// The version of the rsip crate that `sip::rsip_bridge` converts to and from.
 #[cfg(feature = "rsip")]

@@ -125,6 +125,8 @@ fn add(sum: &mut Summary, part: &Summary) {
         peers,
         duties,
         duty_runs,
+        queues,
+        paced_trunks,
     } = part;
 
     add_numbers! { sum;
@@ -155,6 +157,8 @@ fn add(sum: &mut Summary, part: &Summary) {
     add_with! { add_to_set, sum; silent servers missing_registrations }
     add_peers(&mut sum.peers, peers);
     sum.duties.extend_from_slice(duties);
+    sum.queues.extend_from_slice(queues);
+    sum.paced_trunks.extend_from_slice(paced_trunks);
     add_round_trips(&mut sum.rtt_us, rtt_us);
 }
 

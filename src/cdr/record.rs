@@ -40,6 +40,8 @@ pub(super) struct CdrRecord<'a> {
     takeovers: u32,
     lost_legs: Vec<LostLeg<'a>>,
     transfers: Vec<Transfer<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    queued_ms: Option<u32>,
     partial: bool,
     revision: u32,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -153,6 +155,7 @@ impl<'a> CdrRecord<'a> {
             takeovers: cdr.takeovers,
             lost_legs: lost_legs.collect(),
             transfers: transfers.collect(),
+            queued_ms: revised.queued_ms,
             partial: cdr.partial,
             revision: revised.revision,
             quality: quality.unwrap_or_default(),

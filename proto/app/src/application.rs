@@ -8,10 +8,11 @@ use std::fmt::Debug;
 
 use bytes::Bytes;
 use callring_base::{error::BoxError, ids::CallId, peer::PeerRules, task::TaskId};
+use callring_queues::{ListedAgents, Ticket};
 use callring_sip::leg::Dial;
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::{call::Call, event::Event, inactivity::MediaEndpoint};
+use crate::{call::Call, event::Event, inactivity::MediaEndpoint, peer_table::PeerTable};
 
 /// A call-handling application. A node has one instance of it; all mutable state belongs in the
 /// calls' [`App::State`].
@@ -131,6 +132,28 @@ pub trait App: Send + Sync + 'static {
     ) -> Option<&'s [String]> {
         let _ = (state, leg);
         None
+    }
+
+    /// Returns the call's tickets in queues. Only called for an application that
+    /// [lingers](App::LINGERS).
+    #[doc(hidden)]
+    fn tickets(&self, state: &Self::State) -> Vec<Ticket> {
+        let _ = state;
+        Vec::new()
+    }
+
+    /// Returns the queue that the application's configuration defines.
+    #[doc(hidden)]
+    fn configured_queue(&self) -> Option<&ListedAgents> {
+        None
+    }
+
+    /// Returns the trunks of which the call of a valid originate request would wait for one. The
+    /// list is empty if a target without limits would spare it the wait.
+    #[doc(hidden)]
+    fn awaited_trunks(&self, order: &[u8], peers: &PeerTable) -> Vec<String> {
+        let _ = (order, peers);
+        Vec::new()
     }
 
     /// Handles one event of a call. Commands issued through `call` are executed after it returns.

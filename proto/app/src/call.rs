@@ -94,6 +94,16 @@ pub enum Command {
     RefuseSignal(SignalRejection),
     /// Counts the leg towards the call limits of the peer with this name.
     Enter(String),
+    /// Like `Enter`, for a leg that the host of the queues has paced. It uses none of this shard's
+    /// share of `max_cps`.
+    #[doc(hidden)]
+    EnterPaced(String),
+    /// Names the registered user whose phone the leg rings.
+    #[doc(hidden)]
+    NameCallee(String),
+    /// Adds a wait in a queue or for a trunk to the CDR.
+    #[doc(hidden)]
+    AddWait(Duration),
     /// Records a call attempt that exceeded this peer's limit.
     PeerLimitExceeded(String, PeerLimitExceeded),
     /// Gives the reason for the call's end. With a status, the reason applies only if the call is

@@ -11,9 +11,11 @@ use std::panic::catch_unwind;
 use bytes::Bytes;
 use callring_base::extension::PostcardError;
 use callring_base::{error::BoxError, ids::CallId, peer::PeerRules, task::TaskId};
+use callring_queues::{ListedAgents, Ticket};
 use callring_sip::{effect::LegId, leg::Dial};
 
 use crate::call::{Call, CallContext, Command};
+use crate::peer_table::PeerTable;
 use crate::{application::App, event::Event, inactivity::MediaEndpoint};
 
 /// An error in decoding an application's state from a record.
@@ -71,6 +73,21 @@ pub trait AnyApp: Send + Sync {
     #[doc(hidden)]
     fn leg_of_media(&self, _state: &(dyn Any + Send), _endpoint: MediaEndpoint) -> Option<LegId> {
         None
+    }
+    /// See [`App::tickets`].
+    #[doc(hidden)]
+    fn tickets(&self, _state: &(dyn Any + Send)) -> Vec<Ticket> {
+        Vec::new()
+    }
+    /// See [`App::configured_queue`].
+    #[doc(hidden)]
+    fn configured_queue(&self) -> Option<&ListedAgents> {
+        None
+    }
+    /// See [`App::awaited_trunks`].
+    #[doc(hidden)]
+    fn awaited_trunks(&self, _order: &[u8], _peers: &PeerTable) -> Vec<String> {
+        Vec::new()
     }
     /// See [`App::redial_targets`].
     fn redial_targets<'s>(
@@ -151,6 +168,19 @@ impl<A: App> AnyApp for A {
 
     fn leg_of_media(&self, state: &(dyn Any + Send), endpoint: MediaEndpoint) -> Option<LegId> {
         App::leg_of_media(self, state.downcast_ref()?, endpoint)
+    }
+
+    fn tickets(&self, state: &(dyn Any + Send)) -> Vec<Ticket> {
+        let state = state.downcast_ref();
+        state.map_or_default(|state| App::tickets(self, state))
+    }
+
+    fn configured_queue(&self) -> Option<&ListedAgents> {
+        App::configured_queue(self)
+    }
+
+    fn awaited_trunks(&self, order: &[u8], peers: &PeerTable) -> Vec<String> {
+        App::awaited_trunks(self, order, peers)
     }
 
     fn redial_targets<'s>(&self, state: &'s (dyn Any + Send), leg: LegId) -> Option<&'s [String]> {

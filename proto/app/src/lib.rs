@@ -4,6 +4,8 @@
 //! the call, so the call's next owner continues from it after a failover. The same application runs
 //! on a standalone node and in a cluster.
 
+#[doc(hidden)]
+pub mod agent;
 mod application;
 mod call;
 mod erased;
@@ -30,6 +32,8 @@ pub use callring_base::minority::MinorityPolicy;
 pub use callring_base::peer::{PeerName, PeerRules};
 pub use callring_base::reason::{EndedBy, Outcome, Reason};
 pub use callring_base::task::{HttpRequest, Task, TaskError, TaskId, TaskOutcome, TaskRun};
+#[doc(hidden)]
+pub use callring_queues as queues;
 pub use callring_sip::dialog::Dialog;
 pub use callring_sip::digest::{BadLogin, Login};
 pub use callring_sip::effect::{EndCause, LegId, RequestId};

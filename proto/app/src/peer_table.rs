@@ -372,6 +372,20 @@ impl PeerTable {
             .map_or(Ok(()), |entry| entry.check_limits(pending, now))
     }
 
+    /// Returns the number of this shard's calls with `peer`.
+    #[must_use]
+    pub fn local_calls(&self, peer: &str) -> u32 {
+        self.entry(peer).map_or(0, |entry| entry.calls)
+    }
+
+    /// Returns the call attempts per second with `peer` in the whole cluster, except paced ones.
+    #[must_use]
+    pub fn attempt_rate(&self, peer: &str, now: Instant) -> u32 {
+        self.entry(peer).map_or(0, |entry| {
+            entry.rate.demand(now) + entry.remote.rates.iter().sum::<u32>()
+        })
+    }
+
     /// Returns whether new calls should avoid `address`, because it does not respond to OPTIONS, is
     /// overloaded or is drained.
     #[must_use]

@@ -542,6 +542,14 @@ impl Apps {
         self.all().any(|app| app.lingers())
     }
 
+    /// Returns the queues that the applications' configurations define.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn listed_agents(&self) -> Vec<callring_queues::ListedAgents> {
+        let queues = self.all().filter_map(|app| app.configured_queue());
+        queues.cloned().collect()
+    }
+
     /// Returns the application with this name.
     #[must_use]
     #[doc(hidden)]

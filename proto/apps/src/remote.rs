@@ -25,6 +25,7 @@ pub(crate) mod dialing;
 mod digit_relay;
 mod display_name;
 mod early_media;
+mod enqueue_command;
 pub(crate) mod events;
 mod execution;
 mod fallback;
@@ -39,11 +40,15 @@ mod media_control;
 pub(crate) mod negotiation;
 pub(crate) mod open_streams;
 pub(crate) mod outbox;
+mod pacing;
 pub(crate) mod party;
 pub(crate) mod party_stream;
 mod passwords;
 mod peer_profile;
 mod prompt_loads;
+mod queue;
+mod queue_taker;
+pub(crate) mod queue_ticket;
 mod recognition;
 mod recording_pause;
 mod redial;
@@ -72,10 +77,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use callring_app::inactivity::MediaEndpoint;
-use callring_app::{App, BoxError, Call, Event, LegId, PeerRules, TaskId};
+use callring_app::queues::{ListedAgents, Ticket};
+use callring_app::{App, BoxError, Call, Event, LegId, PeerRules, PeerTable, TaskId};
 use callring_base::ids::CallId;
 pub use commands::check_commands;
 use context::EventContext;
+pub use enqueue_command::{agent_of, check_queue_name};
 pub use passwords::hide_passwords;
 pub use settings::Settings;
 use settings::TargetAuthor;
@@ -98,6 +105,7 @@ pub struct Remote {
     has_recogniser: bool,
     retries_errors: bool,
     refer_from: Vec<String>,
+    configured_queue: Option<ListedAgents>,
     router: Arc<dyn Router>,
 }
 
@@ -119,6 +127,7 @@ impl Remote {
             has_recogniser: false,
             retries_errors: true,
             refer_from: Vec::new(),
+            configured_queue: None,
             router,
         }
     }
@@ -174,6 +183,24 @@ impl Remote {
     pub fn refer_from(self, refer_from: Vec<String>) -> Self {
         Self { refer_from, ..self }
     }
+
+    /// Sets the queue that the configuration defines, with its agents.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn listed_agents(self, configured_queue: Option<ListedAgents>) -> Self {
+        Self {
+            configured_queue,
+            ..self
+        }
+    }
+
+    /// Parses an originate request, and replaces its `route:` targets.
+    fn routed_request(&self, order: &[u8]) -> Result<commands::OriginateRequest, String> {
+        let mut request = commands::OriginateRequest::parse(order)?;
+        let app = self.settings.name;
+        routed::expand(&mut request.dial, app, None, &*self.router, 0)?;
+        Ok(request)
+    }
 }
 
 impl App for Remote {
@@ -184,6 +211,7 @@ impl App for Remote {
     fn on_reconciled(&self, state: &mut State) {
         state.engine.skip_steps();
         state.restart_speech(OwnerChange::Heal);
+        state.revise_tickets();
     }
 
     fn name(&self) -> &'static str {
@@ -211,15 +239,7 @@ impl App for Remote {
     }
 
     fn check_originate(&self, order: &[u8]) -> Result<(), BoxError> {
-        let mut request = commands::OriginateRequest::parse(order)?;
-        routed::expand(
-            &mut request.dial,
-            self.settings.name,
-            None,
-            &*self.router,
-            0,
-        )?;
-
+        let request = self.routed_request(order)?;
         for to in &request.dial.to.0 {
             self.settings
                 .target(to, TargetAuthor::Application)
@@ -228,6 +248,24 @@ impl App for Remote {
         }
 
         Ok(())
+    }
+
+    fn awaited_trunks(&self, order: &[u8], peers: &PeerTable) -> Vec<String> {
+        match self.routed_request(order) {
+            Ok(request) if request.wait > 0 && !request.dial.is_emergency => {
+                let trunks = pacing::trunks(&request.dial.to.0, &*self.router, peers);
+                Option::from_iter(trunks).unwrap_or_default()
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    fn tickets(&self, state: &State) -> Vec<Ticket> {
+        state.tickets()
+    }
+
+    fn configured_queue(&self) -> Option<&ListedAgents> {
+        self.configured_queue.as_ref()
     }
 
     fn payload(&self, key: CallId, state: &State, id: TaskId) -> Bytes {

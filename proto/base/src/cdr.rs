@@ -161,6 +161,9 @@ pub struct RevisedCdr {
     /// The call's transfers, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub transfers: Vec<CdrTransfer>,
+    /// How long the call has waited in queues and for a trunk, if it has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queued_ms: Option<u32>,
     /// The CDR.
     #[serde(flatten)]
     pub aged: AgedCdr,

@@ -47,6 +47,9 @@ pub enum OriginateError {
     /// The shard did not respond because it is overloaded or has stopped. The call may still start.
     #[error("this node did not respond in time; check `callring status`")]
     Unresponsive,
+    /// Too many calls wait for the trunk with this name.
+    #[error("too many calls are waiting for the trunk {0}")]
+    Backlog(String),
 }
 
 /// Why a call rejected a signal.

@@ -442,6 +442,11 @@ impl<HeldOutput> Cluster<HeldOutput> {
             }
             Frame::Egress(egress) => self.cx.effects.push(Effect::Egress(egress)),
             Frame::SignalAnswer(answer) => self.cx.effects.push(Effect::SignalAnswer(answer)),
+            Frame::Queues(body) => self.cx.effects.push(Effect::Queues {
+                from,
+                shard: shard.shard,
+                body,
+            }),
             other => self.on_setup_frame(shard, other, now),
         }
     }

@@ -118,6 +118,15 @@ pub enum Effect<HeldOutput> {
     Egress(Egress),
     /// The result of a signal sent from this member.
     SignalAnswer(SignalAnswer),
+    /// A message about queues has arrived.
+    Queues {
+        /// The member that has sent it.
+        from: MemberId,
+        /// That member's shard.
+        shard: u16,
+        /// The message.
+        body: Bytes,
+    },
     /// A named record owned here, such as a user's registrations, has gained state
     /// from another member (NAMES.md N4).
     RecordMerged {

@@ -80,6 +80,8 @@ pub enum ControlRequest {
     /// Returns whether a caller waits for its answer on a connection to a virtual IP.
     #[doc(hidden)]
     HasWaitingCaller,
+    /// Sends a request to the host of the queues.
+    Queues(callring_queues::Request),
 }
 
 /// What decides whether a list that was collected from the members is complete.
@@ -217,6 +219,8 @@ pub enum ControlResponse {
     /// For [`ControlRequest::HasWaitingCaller`].
     #[doc(hidden)]
     HasWaitingCaller(bool),
+    /// For [`ControlRequest::Queues`].
+    Queues(callring_queues::Response),
 }
 
 /// The state of a call, as `callring calls` shows it.
@@ -458,6 +462,12 @@ pub struct Summary {
     pub duties: Vec<DutySummary>,
     /// Duty runs, keyed by kind and outcome separated by a space.
     pub duty_runs: Vec<(String, u64)>,
+    /// The queues, if this shard is their host.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub queues: Vec<callring_queues::QueueStatus>,
+    /// The trunks for which that host paces calls.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub paced_trunks: Vec<callring_queues::TrunkStatus>,
 }
 
 /// Statistics of reason codes and CDR delivery.

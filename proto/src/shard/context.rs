@@ -28,7 +28,8 @@ use callring_sip::message::Message;
 use super::admission::{Admission, AdmissionControl};
 use super::auth::{AuthState, Authenticator};
 use super::common::{
-    GatedCluster, Identifiers, LocalNode, Outbox, SentReports, ShardStats, forward, label,
+    GatedCluster, Identifiers, LocalNode, Outbox, QueueState, SentReports, ShardStats, forward,
+    label,
 };
 use super::config::ShardConfig;
 use super::trace::Tracer;
@@ -59,6 +60,7 @@ pub(crate) struct ShardContext {
     pub(crate) sent_reports: SentReports,
     pub(crate) stats: ShardStats,
     pub(crate) outbox: Outbox,
+    pub(crate) queues: QueueState,
     /// Whether to emit [`Output::CallEnded`].
     pub(crate) reports_ends: bool,
     /// How long the SIP message that is being processed has waited for its call's owner.
@@ -111,6 +113,7 @@ impl ShardContext {
             sent_reports: SentReports::default(),
             stats: ShardStats::default(),
             outbox: Outbox::default(),
+            queues: QueueState::default(),
             reports_ends: false,
             input_wait: Duration::ZERO,
         };

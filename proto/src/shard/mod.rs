@@ -52,6 +52,7 @@ mod peers;
 mod pending_requests;
 mod periodic;
 mod proxy;
+mod queues;
 mod registrar;
 mod shared_record;
 mod startup_hold;

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
+use callring_app::Callee;
 use callring_base::ids::CallId;
 use callring_sip::Uri;
 use serde::de::Error as _;
@@ -184,6 +185,16 @@ pub(super) fn ensure(condition: bool, message: &str) -> Result<(), String> {
 pub(super) fn is_uri(text: &str) -> bool {
     let is_plain = |c: char| c.is_ascii_graphic() && !"<>\"".contains(c);
     text.chars().all(is_plain) && Uri::parse(text).is_ok()
+}
+
+/// Returns whether `text` is a URI, a registered user or a `route:` number.
+pub(super) fn is_target(text: &str) -> bool {
+    let is_of_number =
+        |character: char| character.is_ascii_alphanumeric() || "+*#".contains(character);
+    match text.strip_prefix(ROUTE_PREFIX) {
+        Some(number) => !number.is_empty() && number.chars().all(is_of_number),
+        None => Callee::of(text).is_some() || is_uri(text),
+    }
 }
 
 /// Checks the text of a spoken prompt, or the digits of a DTMF prompt. Other prompts pass.

@@ -17,13 +17,15 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 use super::arguments::{
-    BODY_MAX, DIGITS_MAX, DTMF_DIGITS, Language, Name, ROUTE_PREFIX, Seconds, Stream, StringList,
-    check_pause, check_prompt, ensure, is_uri, join_hints, key,
+    BODY_MAX, DIGITS_MAX, DTMF_DIGITS, Language, Name, Seconds, Stream, StringList, check_pause,
+    check_prompt, ensure, is_target, is_uri, join_hints, key,
 };
 use super::conference_command::ConferenceCommand;
 use super::conversation_command::ConversationCommand;
 use super::detect_argument::Detect;
 use super::display_name::display_name;
+use super::enqueue_command::{Enqueue, QUEUE_PREFIX, check_queue_name};
+use super::pacing::WAIT_MAX;
 use super::settings::TargetAuthor;
 use super::shared::SharedCommand;
 use crate::common::{Headers, Ms, is_among};
@@ -68,6 +70,9 @@ pub(super) struct Dial {
     pub(super) is_emergency: bool,
     #[serde(skip)]
     pub(super) author: TargetAuthor,
+    /// See [`TwimlOutput::queue_note`].
+    #[serde(skip)]
+    pub(super) queue_note: Option<String>,
 }
 
 /// The arguments of `transfer`.
@@ -217,6 +222,7 @@ pub(super) enum Activity {
     Record,
     Stream,
     Conference,
+    Queue,
 }
 
 /// The kind of a command, with its arguments. In JSON it is an object with one key.
@@ -249,6 +255,7 @@ pub(super) enum Verb {
     /// [`Verb::normalize`] turns it into `Stream`.
     Conversation(Box<ConversationCommand>),
     Conference(Box<ConferenceCommand>),
+    Enqueue(Box<Enqueue>),
     Stop {
         #[serde(rename = "what")]
         activity: Option<Activity>,
@@ -271,6 +278,14 @@ pub(super) enum Verb {
 }
 
 impl Dial {
+    /// Returns the name of the queue among the targets, if there is one.
+    fn queue(&self) -> Option<&str> {
+        self.to
+            .0
+            .iter()
+            .find_map(|to| to.strip_prefix(QUEUE_PREFIX))
+    }
+
     /// Moves a display name from `from` to `from_name`.
     fn normalize(&mut self) -> Result<(), String> {
         let Some(from) = self.from.take_if(|from| from.ends_with('>')) else {
@@ -291,18 +306,15 @@ impl Dial {
     }
 
     fn check(&self) -> Result<(), String> {
-        let is_number = |to: &str| {
-            !to.is_empty()
-                && to
-                    .chars()
-                    .all(|character| character.is_ascii_alphanumeric() || "+*#".contains(character))
-        };
-        let is_target = |to: &String| match to.strip_prefix(ROUTE_PREFIX) {
-            Some(number) => is_number(number),
-            None => Callee::of(to).is_some() || is_uri(to),
-        };
-        let message = "to: expected sip:USER@HOST or registered:USER@DOMAIN or route:NUMBER";
-        ensure(self.to.0.iter().all(is_target), message)?;
+        if let Some(name) = self.queue() {
+            check_queue_name(name).map_err(|reason| format!("to: {reason}"))?;
+            let is_plain = self.to.0.len() == 1 && self.on_lost.is_none() && self.detect.is_none();
+            let message = "to: a queue must be the only target, without on_lost and detect";
+            ensure(is_plain, message)?;
+        } else {
+            let message = "to: expected sip:USER@HOST or registered:USER@DOMAIN or route:NUMBER";
+            ensure(self.to.0.iter().all(|to| is_target(to)), message)?;
+        }
 
         let has_user = self.to.0.iter().any(|to| Callee::of(to).is_some());
         let message = "on_lost: redial is for servers, not for registered users";
@@ -426,6 +438,7 @@ impl Verb {
             Self::Dial(dial) => dial.check(),
             Self::Stream(stream) => stream.check(),
             Self::Conference(conference) => conference.check(),
+            Self::Enqueue(enqueue) => enqueue.check(),
             Self::Collect(collect) => collect.check().and(check_end(&collect.end)),
             Self::Play(prompts) => prompts.0.iter().try_for_each(|prompt| check_prompt(prompt)),
             Self::Record(record) => record.check().and(check_end(&record.end)),
@@ -651,6 +664,9 @@ pub(super) struct TwimlOutput {
     pub(super) has_client_targets: bool,
     /// Whether the response hangs up the call after its `fallback` commands.
     pub(super) ends_fallback: bool,
+    /// A text for the caller that the response's `dial` of a queue gets. That caller's call then
+    /// bridges the two only at a `join`.
+    pub(super) queue_note: Option<String>,
 }
 
 /// Why the response of an application is not accepted.
@@ -718,6 +734,8 @@ impl AppResponse {
 pub(super) struct OriginateRequest {
     pub(super) update: AppState,
     pub(super) dial: Dial,
+    /// How long the call may wait for its trunk.
+    pub(super) wait: Ms,
 }
 
 impl OriginateRequest {
@@ -726,6 +744,12 @@ impl OriginateRequest {
         let mut fields: RawFields<'_> = serde_json::from_slice(json).map_err(describe)?;
         let update = AppState::take(&mut fields, false)?;
         fields.remove("app");
+
+        let wait = fields.remove("wait_s").map_or("null", RawValue::get);
+        let wait = serde_json::from_str::<Option<Seconds>>(wait).ok();
+        let wait = wait.map(|seconds| seconds.map_or(WAIT_MAX, |seconds| seconds.0));
+        let wait = wait.filter(|wait| *wait <= WAIT_MAX);
+        let wait = wait.ok_or("wait_s: expected 0 to 86400")?;
 
         let bytes: usize = fields.values().map(|value| value.get().len()).sum();
         let message = "the request is larger than 16 KiB, not counting state";
@@ -740,9 +764,10 @@ impl OriginateRequest {
         dial.normalize()?;
 
         ensure(dial.join.is_none(), "join: the call has no other leg")?;
+        ensure(dial.queue().is_none(), "to: a call cannot begin at a queue")?;
         dial.check_early_media(&[])?;
         dial.check()?;
 
-        Ok(Self { update, dial })
+        Ok(Self { update, dial, wait })
     }
 }

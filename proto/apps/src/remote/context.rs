@@ -13,6 +13,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use callring_app::agent::read_order;
 use callring_app::internal_dialog::joins_call;
 use callring_app::{
     Call, Command as CoreCommand, EndCause, Event, Message, Method, Reply, RequestId, Signal,
@@ -41,7 +42,10 @@ use super::task_payloads::{
     STORAGE_TASK, TRANSCRIPTION_TASK, push_task,
 };
 use super::uploads::Uploads;
-use super::{conference, prompt_loads, redial, replacement, streams, transcriptions};
+use super::{
+    conference, pacing, prompt_loads, queue, queue_taker, redial, replacement, streams,
+    transcriptions,
+};
 use crate::common::{Ms, clear_if_due, ms, unavailable};
 use crate::media::commands::{
     DELIVER_RECORDING, MediaEvent, RECORDER_LINE, RecordingDelivery, StreamSignal,
@@ -175,6 +179,7 @@ impl EventContext<'_> {
     /// Handles the event, and takes the steps that follow from it.
     pub(super) fn run(&mut self, event: Event) {
         let before = self.delivery_view();
+        self.state.last_event_at = self.now;
         self.handle_event(event);
         self.reconcile();
 
@@ -205,7 +210,9 @@ impl EventContext<'_> {
                 initial,
             } => match party {
                 _ if initial && joins_call(&message, &self.call.dialog().flow) => {
-                    replacement::on_invite(&mut self.setup(), id, &message);
+                    if !queue_taker::on_invite(&mut self.setup(), id, &message) {
+                        replacement::on_invite(&mut self.setup(), id, &message);
+                    }
                 }
                 _ if initial => self.setup().on_incoming(id, &message),
                 Some(party_id) => self.on_request(party_id, id, &message),
@@ -288,7 +295,8 @@ impl EventContext<'_> {
             let start = InboxEntry::Timer("start".to_owned());
             self.state.events.inbox.push(start);
         }
-        self.dial(request.dial);
+        let party_id = self.dial(request.dial);
+        pacing::start(&mut self.legs(), party_id, request.wait);
     }
 
     fn on_task(&mut self, id: TaskId, outcome: TaskOutcome) {
@@ -352,6 +360,7 @@ impl EventContext<'_> {
         self.state.parties.on_legs_sent();
         self.state.streams.invalidate();
         self.state.restart_speech(OwnerChange::Takeover);
+        self.state.revise_tickets();
         self.state.engine.needs_attend = !self.state.engine.is_idle();
     }
 
@@ -366,6 +375,7 @@ impl EventContext<'_> {
         }
 
         self.setup().reconcile();
+        queue::reconcile(&mut self.legs());
         self.legs().reconcile_sdp();
         self.legs().reconcile_requests();
         // Deliver before the media is reconciled, because a digit that is taken from the inbox can
@@ -401,6 +411,8 @@ impl EventContext<'_> {
     fn on_signal(&mut self, body: &[u8]) {
         if body == Signal::HANG_UP {
             self.state.lifecycle.is_closed = true;
+        } else if let Some(order) = read_order(body) {
+            queue::on_order(&mut self.setup(), order);
         } else if let Ok(event) = serde_json::from_slice::<MediaEvent>(body) {
             self.on_media_event(&event);
         } else if let Ok(signal) = serde_json::from_slice::<StreamSignal>(body) {
@@ -523,6 +535,7 @@ impl EventContext<'_> {
             clear_if_due(&mut legs.parties[party_id].sdp.not_before, now);
             legs.with_dialing(party_id, Dialing::on_timer);
             legs.ivr().on_timer(party_id);
+            queue::on_timer(&mut legs, party_id);
             legs.warn_of_waiting_callee(party_id);
             legs.complete_requests(party_id, None, |request| request.until <= now);
         }
@@ -575,7 +588,7 @@ impl EventContext<'_> {
             events = state.events.inbox.len() + state.events.in_flight.iter().len(),
             recordings = state.uploads.len(),
             callbacks = state.callbacks.len(),
-            cdr = %serde_json::to_string(&state.final_cdr()).expect("all keys are strings"),
+            cdr = %state.final_cdr().to_json(),
             "the application did not accept all events and recordings of an ended call within \
              legless_s; logging its CDR here"
         );
@@ -637,7 +650,7 @@ impl EventContext<'_> {
 
         // A call that was rejected on arrival has had no event, so the application gets no `over`.
         if state.cdr.events > 0 {
-            let cdr = &state.final_cdr();
+            let cdr = &state.final_cdr().to_json();
             self.deliver(AppEvent::Over { cdr }.to_stored());
         }
         self.state.lifecycle.is_over = true;
@@ -678,7 +691,7 @@ impl EventContext<'_> {
         // calling back an endpoint which never answers would keep the call alive for ever.
         let has_leg = state.parties.iter().any(|party| party.leg.is_some());
 
-        if has_leg || is_finished {
+        if has_leg || is_finished || state.waits_for_trunk() {
             state.lifecycle.until = None;
         } else {
             state

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
+use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Number, Value};
 
 use crate::common::Ms;
@@ -36,6 +37,11 @@ pub(super) enum AppEvent<'a> {
     Answered {
         status: u16,
         to: &'a str,
+        /// The call and the wait of the caller that a `dial` of a queue has got.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        queued_call: Option<String>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        queued_ms: Option<Ms>,
     },
     Detected {
         answered_by: AnsweredBy,
@@ -119,6 +125,21 @@ pub(super) enum AppEvent<'a> {
         room: &'a str,
         conference_id: &'a str,
     },
+    Queued(QueueStanding<'a>),
+    #[serde(rename = "queue_position")]
+    QueuePosition(QueueStanding<'a>),
+    Dequeued {
+        queue: &'a str,
+        #[serde(rename = "why")]
+        reason: &'a str,
+        ms: Ms,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        agent: Option<&'a str>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        taker_call: Option<String>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        note: Option<&'a str>,
+    },
     Request {
         method: &'a str,
         #[serde(rename = "type")]
@@ -152,8 +173,20 @@ pub(super) enum AppEvent<'a> {
         ago_ms: Option<Ms>,
     },
     Over {
-        cdr: &'a Cdr,
+        cdr: &'a RawValue,
     },
+}
+
+/// Where a leg stands in its queue.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(super) struct QueueStanding<'a> {
+    pub(super) queue: &'a str,
+    pub(super) position: u32,
+    pub(super) size: u32,
+    pub(super) max: u32,
+    pub(super) wait_s: u64,
+    pub(super) average_wait_s: u64,
+    pub(super) expected_wait_s: Option<u64>,
 }
 
 /// An event in the form in which the record stores it.
@@ -246,6 +279,18 @@ pub(crate) struct Cdr {
     /// The number of legs that did not fit into `legs`.
     legs_omitted: u32,
     recordings: Vec<String>,
+    /// The waits of its legs in queues and for trunks. They are stored in the state's extension.
+    #[serde(skip)]
+    pub(crate) waits: Vec<LegWait>,
+}
+
+/// The sum of one leg's waits.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LegWait {
+    /// These two fields identify the leg.
+    leg: String,
+    began_ms: Ms,
+    ms: Ms,
 }
 
 /// The maximum number of legs and recordings that a CDR lists. A callback may dial thousands of
@@ -276,6 +321,35 @@ impl Cdr {
     pub(super) fn ended_ms(&self) -> Ms {
         let ends = self.legs.iter().map(|leg| leg.ended_ms);
         ends.fold(self.ms, Ms::max)
+    }
+
+    pub(super) fn add_wait(&mut self, leg: &LegCdr, ms: Ms) {
+        let is_own = |wait: &LegWait| wait.leg == leg.leg && wait.began_ms == leg.began_ms;
+        if let Some(index) = self.waits.iter().position(is_own) {
+            self.waits[index].ms += ms;
+        } else if self.waits.len() < LISTED_MAX {
+            self.waits.push(LegWait {
+                leg: leg.leg.clone(),
+                began_ms: leg.began_ms,
+                ms,
+            });
+        }
+    }
+
+    /// Returns the JSON of the `over` event, in which each leg that has waited has `queued_ms`.
+    pub(super) fn to_json(&self) -> Box<RawValue> {
+        if self.waits.is_empty() {
+            return to_raw_value(self).expect("all keys are strings");
+        }
+
+        let mut json = serde_json::to_value(self).expect("all keys are strings");
+        for wait in &self.waits {
+            let is_own = |leg: &LegCdr| leg.leg == wait.leg && leg.began_ms == wait.began_ms;
+            if let Some(index) = self.legs.iter().position(is_own) {
+                json["legs"][index]["queued_ms"] = wait.ms.into();
+            }
+        }
+        to_raw_value(&json).expect("all keys are strings")
     }
 
     pub(super) fn add_recording(&mut self, name: &str) {

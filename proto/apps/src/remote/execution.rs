@@ -20,7 +20,7 @@ use super::recording_pause::PauseAction;
 use super::speech_input::RepeatablePrompts;
 use super::stream_end_cause::StreamEnd;
 use super::task_payloads::{CallToCallSignal, RemoteSignal};
-use super::{conference, recognition, recording_pause, routed, streams};
+use super::{conference, queue, recognition, recording_pause, routed, streams};
 use crate::media::speech::NO_RECOGNISER;
 
 /// The maximum number of recordings that run at once.
@@ -256,7 +256,9 @@ impl EventContext<'_> {
             match verb {
                 Verb::Answer {} | Verb::Join(_) => return None,
                 _ if !is_for_caller => {}
-                Verb::Play(_) | Verb::Hold {} | Verb::Conference(_) => return None,
+                Verb::Play(_) | Verb::Hold {} | Verb::Conference(_) | Verb::Enqueue(_) => {
+                    return None;
+                }
                 Verb::Stop { .. } if connects_first => return None,
                 Verb::Stream(stream) if stream.name.is_none() => {
                     let is_requested = stream.connect_first.unwrap_or(self.connects_first);
@@ -302,7 +304,7 @@ impl EventContext<'_> {
     }
 
     /// Adds the party of a `dial` command or of an originate request.
-    pub(super) fn dial(&mut self, mut dial: Dial) {
+    pub(super) fn dial(&mut self, mut dial: Dial) -> PartyId {
         if !self.is_twiml {
             return self.setup().dial(dial);
         }
@@ -311,11 +313,11 @@ impl EventContext<'_> {
         routed::complete_from(&mut dial);
         let is_number = dial.to.0.iter().any(|to| to.starts_with(ROUTE_PREFIX));
         let author = dial.author;
-        self.setup().dial(dial);
-        if let Some(dialled) = self.state.parties.iter_mut().next_back() {
-            dialled.target_author = author;
-            dialled.is_dialled_by_number = is_number;
-        }
+        let party_id = self.setup().dial(dial);
+        let dialled = &mut self.state.parties[party_id];
+        dialled.target_author = author;
+        dialled.is_dialled_by_number = is_number;
+        party_id
     }
 
     /// Executes a command other than `hangup`. `target` is the party that it
@@ -344,7 +346,7 @@ impl EventContext<'_> {
                 headers: headers.0,
                 ..Reply::new(status.unwrap_or(603))
             }),
-            (Verb::Dial(dial), _) => self.dial(dial),
+            (Verb::Dial(dial), _) => _ = self.dial(dial),
             (Verb::Timer(changes), _) => {
                 for (Name(name), after) in changes {
                     // The timer may have fired while the application was handling the event. The
@@ -394,6 +396,7 @@ impl EventContext<'_> {
             (Verb::Conference(command), Some(party_id)) => {
                 conference::enter(&mut self.setup(), party_id, *command);
             }
+            (Verb::Enqueue(command), Some(party_id)) => queue::enter(&mut legs, party_id, *command),
             (Verb::Request(request), Some(party_id)) => legs.request(party_id, request),
             (Verb::Transfer(transfer), Some(party_id)) => legs.transfer(party_id, transfer),
             (Verb::Hold {}, Some(party_id)) => {
@@ -435,6 +438,9 @@ impl EventContext<'_> {
             }
             (Some(Name(name)), Some(party_id)) => {
                 streams::stop_listener(&mut legs, party_id, &name);
+            }
+            (None, Some(party_id)) if activity == Some(Activity::Queue) => {
+                queue::stop(&mut legs, party_id);
             }
             (None, Some(party_id)) => {
                 legs.ivr().stop(party_id, activity);

@@ -20,9 +20,11 @@ const QUESTION_TIMEOUT_MAX: Ms = 120_000;
 /// A recording that only its length ends counts as a message up to this length.
 const MESSAGE_LENGTH_MAX: Ms = 600_000;
 
-/// Returns whether the party is bridged or about to be, or has a two-way stream to a bot or a room.
+/// Returns whether the party is bridged or about to be, waits in a queue, or has a two-way stream to
+/// a bot or a room.
 pub(super) fn is_in_conversation(parties: &Parties, party_id: PartyId) -> bool {
-    parties.is_paired(party_id) || parties[party_id].two_way_stream().is_some()
+    let party = &parties[party_id];
+    parties.is_paired(party_id) || party.queue_wait().is_some() || party.two_way_stream().is_some()
 }
 
 /// Returns whether the party's endpoint is expected to press keys or to speak.
@@ -70,7 +72,8 @@ impl State {
         self.parties.ids().find(|&party_id| {
             let party = &self.parties[party_id];
             let is_alone = party.leg.is_some() && self.parties.paired_with(party_id).is_empty();
-            is_alone && !party.is_hangup_pending && party.two_way_stream().is_none()
+            let is_served = party.queue_wait().is_some() || party.two_way_stream().is_some();
+            is_alone && !party.is_hangup_pending && !is_served
         })
     }
 

@@ -78,6 +78,15 @@ fn music(legs: &Legs<'_>, party_id: PartyId) -> Option<String> {
         return None;
     }
 
+    if let Some(entry) = party.queue_wait() {
+        let music = entry
+            .music
+            .as_ref()
+            .or(hold)
+            .map_or(RINGING, String::as_str);
+        return (!music.is_empty()).then(|| music.to_owned());
+    }
+
     // A TwiML application behaves like Twilio, which plays music only on hold and in a conference.
     let waiting_music = if legs.is_twiml { None } else { hold };
     if partners().any(|partner| partner.is_dialing() && partner.has_rung) {

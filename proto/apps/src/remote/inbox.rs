@@ -132,7 +132,11 @@ impl Inbox {
 
     /// Removes the entries that equal `entry`.
     pub(super) fn withdraw(&mut self, entry: &InboxEntry) {
-        self.waiting.retain(|queued| queued != entry);
+        self.withdraw_if(|queued| queued == entry);
+    }
+
+    pub(super) fn withdraw_if(&mut self, matches: impl Fn(&InboxEntry) -> bool) {
+        self.waiting.retain(|queued| !matches(queued));
     }
 
     /// Records a DTMF event. Returns false if it is a duplicate.

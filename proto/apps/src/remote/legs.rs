@@ -409,6 +409,7 @@ impl<'a> Legs<'a> {
             return;
         }
 
+        super::queue::on_party_ending(self, party_id, cause);
         self.cancel_forks(party_id, &HangupOptions::default());
         self.on_referral_failed(party_id, cause);
         self.ivr().end_recordings(party_id, "left", |_| true);

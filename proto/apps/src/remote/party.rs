@@ -11,6 +11,7 @@ use super::events::{AppEvent, LegCdr, PartyNumber, PromptFailure, StoredEvent, t
 use super::inbox::{Inbox, InboxEntry};
 use super::negotiation::Negotiation;
 use super::party_stream::{Membership, Slot, Stream};
+use super::queue_ticket::{DialWait, QueueAttempt, QueueEntry};
 use super::settings::{Settings, TargetAuthor};
 use super::speech_input::{Progress, RepeatablePrompts, SpeechInput, SpeechListener};
 use crate::common::{Body, Fields, Ms};
@@ -210,6 +211,15 @@ pub(crate) struct Party {
     pub(crate) listeners: Vec<Stream>,
     /// The listen-only stream whose host detects a machine, until that has a result.
     pub(crate) detector: Option<Box<Stream>>,
+
+    // Queues
+    /// Its place in a queue.
+    pub(crate) queue: Option<Box<QueueEntry>>,
+    /// Set if a queue has dialled it, until its conversation ends. The application sees it only
+    /// once it has answered, so it is superseded until then.
+    pub(crate) queue_attempt: Option<QueueAttempt>,
+    /// Set if its dialling waits, or has waited, for a caller or for a trunk.
+    pub(crate) dial_wait: Option<Box<DialWait>>,
 
     // Requests and transfers
     /// Its `request` and `transfer` commands whose outcome has not been reported.
@@ -574,6 +584,8 @@ impl Party {
             self.digit_repeats_until,
             self.wait_warning_at,
             self.silence_at,
+            self.queue.as_ref().and_then(|entry| entry.deadline()),
+            self.dial_wait.as_ref().and_then(|wait| wait.until),
             self.speech_listener
                 .as_ref()
                 .and_then(|listener| listener.idle_until),
@@ -665,15 +677,25 @@ impl Parties {
 
     /// Adds a party and returns its ID.
     pub(crate) fn add(&mut self, party: Party) -> PartyId {
-        self.names.retain(|name| name != party.name());
-        self.names.push_back(party.name().to_owned());
+        self.note_name(party.name());
+        self.all.push(party);
+        PartyId(self.all.len() - 1)
+    }
+
+    /// Shows the application a party that a queue has dialled, under this name.
+    pub(super) fn reveal(&mut self, party_id: PartyId, name: String) {
+        self.note_name(&name);
+        self[party_id].cdr.leg = name;
+        self[party_id].is_superseded = false;
+    }
+
+    fn note_name(&mut self, name: &str) {
+        self.names.retain(|known| known != name);
+        self.names.push_back(name.to_owned());
         if self.names.len() > NAMES_MAX {
             // Keep the first name, which an application is most likely to use.
             self.names.remove(1);
         }
-
-        self.all.push(party);
-        PartyId(self.all.len() - 1)
     }
 
     /// Removes a party whose end has reached the front of the queue, and returns its last event.

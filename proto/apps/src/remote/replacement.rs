@@ -75,7 +75,7 @@ fn replaced_party(legs: &Legs<'_>, invite: &Message) -> Result<(PartyId, LegId),
 
 /// Lets the current leg answer for a party that is being dialled. Its INVITE `id` is answered like
 /// a later offer of that party.
-fn pick_up(setup: &mut LegSetup<'_>, party_id: PartyId, id: RequestId) {
+pub(super) fn pick_up(setup: &mut LegSetup<'_>, party_id: PartyId, id: RequestId) {
     let party = &mut setup.legs.parties[party_id];
     party.line = setup.engine.new_line();
     party.profile = MediaProfile::default();
@@ -98,6 +98,7 @@ pub(super) fn on_invite(setup: &mut LegSetup<'_>, id: RequestId, invite: &Messag
         return pick_up(setup, party_id, id);
     }
 
+    super::queue::on_replaced(legs, party_id);
     // The recordings of the replaced leg and its outstanding requests end with it.
     legs.ivr()
         .end_recordings(party_id, "left", |recording| recording.leg.is_some());

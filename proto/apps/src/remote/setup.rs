@@ -28,7 +28,7 @@ use super::events::{AppEvent, LegCdr, truncate};
 use super::legs::Legs;
 use super::party::{FAILED, Party, PartyId, PartyStage};
 use super::redial::NextTarget;
-use super::{commands, machine_detection, redial, routed};
+use super::{commands, machine_detection, pacing, queue, queue_taker, redial, routed};
 use crate::common::{Ms, check_limits, header_uri, uri_of};
 use crate::media::commands::LineId;
 use crate::media::line_session::LineSession;
@@ -169,7 +169,7 @@ impl LegSetup<'_> {
     }
 
     /// Adds the party of a `dial` command. [`Self::reconcile`] starts to dial it.
-    pub(super) fn dial(&mut self, mut dial: commands::Dial) {
+    pub(super) fn dial(&mut self, mut dial: commands::Dial) -> PartyId {
         let has_join = dial.join.is_some();
         let partner = dial
             .join
@@ -194,6 +194,7 @@ impl LegSetup<'_> {
 
         let name = dial.name.take();
         let detect = dial.detect.take();
+        let queue_note = dial.queue_note.take();
         let keep = std::mem::take(&mut dial.keep);
         let party_id = self.add(Party {
             stage: PartyStage::Dialing,
@@ -218,6 +219,8 @@ impl LegSetup<'_> {
         } else if has_join && partner.is_none() {
             self.legs.hang_up(party_id); // The party to join has left.
         }
+        queue_taker::start(&mut self.legs, party_id, queue_note);
+        party_id
     }
 
     /// Sends the INVITEs that need no media engine, and moves on from targets that have failed.
@@ -230,6 +233,7 @@ impl LegSetup<'_> {
                 {
                     self.invite(fork.line, self.legs.offer_without_engine(party_id));
                 } else if dialing.needs_target()
+                    && !self.legs.parties[party_id].is_dial_waiting()
                     && redial::advance(&mut self.legs, party_id) == NextTarget::Proceed
                 {
                     self.next_target(party_id);
@@ -316,6 +320,9 @@ impl LegSetup<'_> {
         }
 
         let party = &parties[party_id];
+        if let Some(attempt) = &party.queue_attempt {
+            return Some(&parties[parties.by_number(attempt.caller)?]);
+        }
         let room = party.room().filter(|_| party.is_successor)?;
         parties
             .iter()
@@ -455,6 +462,8 @@ impl LegSetup<'_> {
 
         let mut priority = if dialing.is_emergency {
             Priority::Emergency
+        } else if pacing::use_grant(party, legs.router.peer_of(&dialing.target)) {
+            Priority::Paced
         } else {
             Priority::NewCall
         };
@@ -541,8 +550,10 @@ impl LegSetup<'_> {
         legs.cancel_forks(party_id, &HangupOptions::elsewhere());
 
         let dialog = legs.call.dialog();
-        let partner = legs.parties.partner_of(party_id);
+        let queued_caller = queue::on_answered(legs, party_id);
+        let partner = queued_caller.or_else(|| legs.parties.partner_of(party_id));
         let party = &mut legs.parties[party_id];
+        let taken = party.dial_wait.take().and_then(|wait| wait.taken);
         party.stage = PartyStage::Up;
         party.leg = Some(legs.call.leg());
         party.dialing = None;
@@ -562,7 +573,12 @@ impl LegSetup<'_> {
                 let number = redial.schedule.number;
                 AppEvent::Redialled { to, number }
             }
-            _ => AppEvent::Answered { status, to },
+            _ => AppEvent::Answered {
+                status,
+                to,
+                queued_call: taken.map(|(key, _)| key.to_string()),
+                queued_ms: taken.map(|(_, waited)| waited),
+            },
         };
 
         legs.name_media(party_id);

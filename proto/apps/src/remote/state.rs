@@ -102,6 +102,8 @@ pub struct State {
     pub(crate) has_password: bool,
     /// When to end the parties that an unhandled event has left with nothing to do.
     pub(crate) idle_check_at: Option<Ms>,
+    /// The age of the call at its latest event. It is not stored, because a takeover is an event.
+    pub(crate) last_event_at: Ms,
 }
 
 /// A call's state as `callring call` and `GET /v1/calls/KEY` show it. Its JSON is the `Debug`
@@ -122,6 +124,9 @@ pub struct CallSnapshot {
     /// Whether a recording has ended and is not uploaded yet.
     #[serde(default, skip_serializing_if = "is_default")]
     uploading: bool,
+    /// Whether the call waits for its trunk.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_queued: bool,
     state_version: Option<String>,
     /// The application's own state. `None` once the call has collected secret digits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -169,6 +174,7 @@ impl fmt::Debug for State {
                 }),
             queued: self.events.inbox.len(),
             uploading: self.is_uploading(),
+            is_queued: self.waits_for_trunk(),
             state_version: self.app.version.clone(),
             state: state.and_then(|json| RawValue::from_string(json).ok()),
         };
@@ -185,6 +191,7 @@ impl State {
             .parties
             .iter()
             .filter(|party| party.is_live() && !party.is_hangup_pending)
+            .filter(|party| !(party.is_superseded && party.queue_attempt.is_some()))
             .map(|party| party.name().to_owned())
             .collect();
         let mut timers: BTreeSet<String> = self.timers.keys().cloned().collect();

@@ -50,6 +50,19 @@ pub(super) fn event_fields(state: &State) -> String {
     if state.callbacks.is_congested() {
         fields += r#","congested":true"#;
     }
+
+    let standings = state.parties.iter().filter_map(|party| {
+        let standing = party.queue_wait()?.standing(state.last_event_at)?;
+        Some((party.name(), standing))
+    });
+    let standings = std::collections::BTreeMap::from_iter(standings);
+    if !standings.is_empty() {
+        let json = serde_json::to_string(&standings).expect("all keys are strings");
+        fields.extend([r#","queues":"#, &json]);
+    }
+    if state.waits_for_trunk() {
+        fields += r#","is_queued":true"#;
+    }
     fields
 }
 
@@ -80,6 +93,9 @@ impl EventContext<'_> {
         }
 
         for command in commands {
+            if let Verb::Dial(dial) = &mut command.verb {
+                dial.queue_note.clone_from(&output.queue_note);
+            }
             match &mut command.verb {
                 Verb::Stream(stream) if let Some(sid) = &output.stream_sid => {
                     stream

@@ -24,6 +24,7 @@ use crate::common::{Ms, is_default};
 use crate::media::ivr::Recording;
 use crate::remote::callbacks::CallbackQueue;
 use crate::remote::caller_identity::CallerIdentity;
+use crate::remote::events::LegWait;
 use crate::remote::final_update::FinalUpdate;
 use crate::remote::open_streams::OpenStreams;
 use crate::remote::outbox::Outbox;
@@ -159,6 +160,8 @@ struct StateExtension<'a> {
     transcriptions: Cow<'a, Outbox<String>>,
     #[serde(skip_serializing_if = "is_default")]
     spooled_recordings: Cow<'a, SpooledRecordings>,
+    #[serde(skip_serializing_if = "is_default")]
+    waits: Cow<'a, [LegWait]>,
 }
 
 impl<'a> StateExtension<'a> {
@@ -222,6 +225,7 @@ impl<'a> StateExtension<'a> {
             idle_check_at: state.idle_check_at,
             transcriptions: Cow::Borrowed(&state.transcriptions),
             spooled_recordings: Cow::Borrowed(&state.spooled_recordings),
+            waits: Cow::Borrowed(&state.cdr.waits),
         }
     }
 
@@ -278,6 +282,7 @@ impl<'a> StateExtension<'a> {
         state.idle_check_at = self.idle_check_at;
         state.transcriptions = self.transcriptions.into_owned();
         state.spooled_recordings = self.spooled_recordings.into_owned();
+        state.cdr.waits = self.waits.into_owned();
     }
 }
 

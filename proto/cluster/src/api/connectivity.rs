@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::context::{ClusterContext, ClusterTimer, MemberShard};
 use crate::dispatch::Cluster;
 use crate::view::MemberState;
-use crate::wire::Members;
+use crate::wire::{Frame, Members};
 
 /// The time for which a member has responded neither on its link nor through a third member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -237,6 +237,26 @@ impl<HeldOutput> ConnectivityMut<'_, HeldOutput> {
         if let Some(member) = self.cluster.connectivity().reachable(node, Some(key)) {
             self.cluster.cx.ping_and_watch(member, key, now);
         }
+    }
+
+    /// Pings one shard of a member, so that a path through a witness is found if the direct link has
+    /// failed.
+    pub fn ping_shard(&mut self, member: MemberId, shard: u16, now: Instant) {
+        // The low bits of a position select the shard.
+        let key = CallId {
+            position: shard.into(),
+            nonce: 0,
+        };
+        if member != self.cluster.cx.me() {
+            self.ping(member.node, key, now);
+        }
+    }
+
+    /// Sends a frame to one shard of another member, through a witness if necessary.
+    pub fn send(&mut self, member: MemberId, shard: u16, frame: Frame) {
+        self.cluster
+            .cx
+            .send_shard(MemberShard { member, shard }, frame);
     }
 
     /// Returns whether this member may act for a call without a message from an endpoint.

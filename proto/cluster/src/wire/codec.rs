@@ -210,6 +210,7 @@ kinds! {
     56 => Abstention;
     64 => Logins;
     65 => PeerConnection;
+    66 => Queues;
 }
 
 /// Decodes one whole frame.

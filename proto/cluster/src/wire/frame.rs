@@ -54,6 +54,8 @@ pub enum Frame {
     Logins(LoginReport),
     /// Searches for a peer's new connection, or reports it.
     PeerConnection(PeerConnection),
+    /// A message between a shard and the host of the queues. Releases before 0.2.0 cannot read it.
+    Queues(bytes::Bytes),
     /// Asks the successor to take over a call whose owner is silent.
     TakeOver(TakeOver),
     /// Claims ownership of a call.

@@ -283,7 +283,23 @@ impl CallRunner<'_> {
             Command::Signal(to, body) => self.cx.send_signal(to, body, now),
             Command::FindPhones(user) => request_bindings(self.cx, self.key, &user, now),
             Command::RefuseSignal(reason) => call.signal_rejection = Some(reason),
-            Command::Enter(peer) => self.count_for_peer(id, peer, now),
+            Command::Enter(peer) => {
+                // This records a call attempt that the peer's limits have admitted.
+                self.cx.peers.wanted(&peer, true, now);
+                self.count_for_peer(id, peer, now);
+            }
+            Command::EnterPaced(peer) => self.count_for_peer(id, peer, now),
+            Command::NameCallee(user) => {
+                let identity = callring_app::agent::user_identity(&user);
+                let reporter = &self.cx.queues.core.reporter;
+                if let Some(identity) = identity.filter(|identity| reporter.watches(identity)) {
+                    self.call.accounting.agent_legs.push((id, identity));
+                }
+            }
+            Command::AddWait(wait) => {
+                let total = self.call.accounting.queued_ms.get_or_insert(0);
+                *total = total.saturating_add(callring_base::time::millis(wait));
+            }
             Command::PeerLimitExceeded(peer, exceeded) => self.on_peer_limit(&peer, exceeded, now),
             Command::Request(mark, draft) => {
                 outcome =
@@ -325,8 +341,6 @@ impl CallRunner<'_> {
     /// Counts a leg as a call of `peer`. The record lists each leg's peer, so a successor counts
     /// them without the application.
     fn count_for_peer(&mut self, leg: LegId, peer: String, now: Instant) {
-        // `wanted` records a call attempt, and whether the peer's limits have admitted it.
-        self.cx.peers.wanted(&peer, true, now);
         self.call.accounting.on_peer(leg, &peer);
         if self.call.peers.len() < PEERS_PER_CALL_MAX {
             if self.call.index.is_counted {
@@ -414,7 +428,7 @@ impl CallRunner<'_> {
 /// Returns the peer against which one of the commands counts a leg.
 fn peer_assigned_by(id: LegId, commands: &[(LegId, Command)]) -> Option<&str> {
     commands.iter().find_map(|(leg, command)| match command {
-        Command::Enter(peer) if *leg == id => Some(peer.as_str()),
+        Command::Enter(peer) | Command::EnterPaced(peer) if *leg == id => Some(peer.as_str()),
         _ => None,
     })
 }

@@ -126,6 +126,7 @@ impl CallRunner<'_> {
         Some(Box::new(QueuedCdr {
             cdr,
             transfers: transfers.list,
+            queued_ms: call.accounting.queued_ms,
             started: call.started,
             pending: delivery.pending,
             revision: self.cx.cluster.owned(self.key).cdr_revision(),

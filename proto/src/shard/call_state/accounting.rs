@@ -67,6 +67,12 @@ pub(crate) struct Accounting {
     /// Set if CDRs are enabled and the call was transferred.
     #[serde(skip)]
     pub(crate) transfers: Option<Box<Transfers>>,
+    /// How long the call has waited in queues and for a trunk.
+    #[serde(skip)]
+    pub(crate) queued_ms: Option<u32>,
+    /// The legs that lead to agents of queues, each with the agent's identity.
+    #[serde(skip)]
+    pub(crate) agent_legs: Vec<(LegId, String)>,
 }
 
 /// Something that may end the main leg.

@@ -165,6 +165,7 @@ impl CallsHandler<'_> {
         };
 
         let Some(call) = call else {
+            self.drop_queue_facts(key, now);
             self.drop_hibernated(key, hibernated, now);
             return false;
         };

@@ -11,6 +11,7 @@ pub(super) mod final_tasks;
 mod hibernate;
 mod inactivity;
 mod inputs;
+mod queue_facts;
 mod refresh_window;
 mod second_refresh;
 mod server_loss;
@@ -86,6 +87,7 @@ impl CallsHandler<'_> {
     /// Removes a call that this shard has stopped running, and subtracts it from its peers' call
     /// counts.
     fn drop_call(&mut self, key: CallId, now: Instant) {
+        self.drop_queue_facts(key, now);
         if let Some(hibernated) = self.calls.take_hibernated(key) {
             return self.drop_hibernated(key, hibernated, now);
         }
@@ -247,6 +249,7 @@ impl CallsHandler<'_> {
         if let Some(outcome) = outcome {
             self.report_outcome(key, outcome, now);
         }
+        self.update_queue_facts(key, now);
         self.hibernate_or_schedule(key, now)
     }
 

@@ -6,6 +6,7 @@ mod gate;
 mod identifiers;
 mod node;
 mod outbox;
+mod queue_state;
 mod queued_cdr;
 mod sent_reports;
 mod stats;
@@ -19,6 +20,7 @@ pub(crate) use self::identifiers::{
 };
 pub(crate) use self::node::LocalNode;
 pub(crate) use self::outbox::{Outbox, forward};
+pub(crate) use self::queue_state::{QueueState, Settling};
 pub(crate) use self::queued_cdr::QueuedCdr;
 pub(crate) use self::sent_reports::{SentReport, SentReports};
 pub(crate) use self::stats::{ShardStats, histogram, label};

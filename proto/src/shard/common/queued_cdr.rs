@@ -7,6 +7,7 @@ use callring_base::time::Instant;
 pub(crate) struct QueuedCdr {
     pub(crate) cdr: Cdr,
     pub(crate) transfers: Vec<CdrTransfer>,
+    pub(crate) queued_ms: Option<u32>,
     /// When the call started.
     pub(crate) started: Instant,
     /// One bit for each sink that has not confirmed it.
@@ -25,6 +26,7 @@ impl QueuedCdr {
         RevisedCdr {
             revision: self.revision,
             transfers: self.transfers.clone(),
+            queued_ms: self.queued_ms,
             aged,
         }
     }

@@ -20,6 +20,7 @@ use callring_base::task::{TaskOutcome, TaskRun};
 use callring_base::time::{Duration, Instant};
 use callring_cluster::effect::Effect;
 use callring_cluster::wire::{Ending, Record, RelayPayload, ReservationResult, Submit};
+use callring_queues::ShardAddress;
 use callring_sip::locator::owner_hint;
 use callring_sip::message::Message;
 use callring_sip::method::Method;
@@ -40,7 +41,7 @@ use crate::shard::peers::PORT_CHECKS;
 use crate::shard::shared_record::{self, SharedMessage};
 use crate::shard::subscriptions::is_subscription;
 use crate::shard::trace::released_step;
-use crate::shard::{incoming_call, registrar};
+use crate::shard::{incoming_call, queues, registrar};
 
 /// Returns whether a message is the initial request of a call. An internal INVITE that joins two
 /// calls of the cluster is not: it belongs to an existing call.
@@ -155,6 +156,13 @@ impl Shard {
                 self.dispatch(route, now);
             }
             Effect::Egress(egress) => self.cx.send_for_owner(egress),
+            Effect::Queues { from, shard, body } => {
+                let from = ShardAddress {
+                    member: from,
+                    shard,
+                };
+                queues::on_frame(&mut self.cx, from, &body, now);
+            }
             Effect::SignalAnswer(answer) => {
                 let is_for_discarded =
                     self.discarded

@@ -5,7 +5,7 @@
 //! carries the `id` of its request.
 
 use bytes::Bytes;
-use callring_app::Signal;
+use callring_app::{Signal, agent};
 use callring_base::error::{SignalError, SignalRejection};
 use callring_base::ids::{CallId, NodeId};
 use callring_base::time::Instant;
@@ -26,6 +26,7 @@ use crate::shard::pending_requests::PendingOp;
 fn is_internal(id: u64, body: &[u8]) -> bool {
     body.starts_with(RelayPayload::ORIGINATE)
         || body.starts_with(RelayPayload::SUPERSEDED)
+        || body.starts_with(agent::ORDER_PREFIX)
         || (id != NO_REPLY
             && [RelayPayload::SHARED, RelayPayload::CREATE]
                 .iter()
@@ -89,6 +90,9 @@ impl Shard {
                 ControlResponse::AppStates(Inspector { cx, calls }.app_states(&app, keys))
             }
             ControlRequest::Ping => ControlResponse::Pong,
+            ControlRequest::Queues(request) => {
+                return self.cx.queues.core.request(id, request, now);
+            }
             ControlRequest::OriginateOnce { key, app, order } => {
                 match originate::encode_request(&mut self.cx, app, order) {
                     Ok(body) => {

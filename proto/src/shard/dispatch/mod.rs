@@ -28,6 +28,7 @@ use callring_cluster::Sabotage;
 use callring_cluster::recovery::{AssessedRecord, RecoveryCounts};
 use callring_cluster::wire::PeerConnection;
 use callring_cluster::wire::Record;
+use callring_queues::ShardAddress;
 use callring_sip::digest::Login;
 use callring_sip::locator::Sealer;
 use callring_sip::message::Message;
@@ -52,6 +53,7 @@ use super::partition::{ContactProbes, DiscardedRecords};
 use super::peers::{OptionsPings, PeerResolver};
 use super::pending_requests::PendingRequests;
 use super::proxy::ProxyState;
+use super::queues;
 use super::registrar::{RegisterQueue, Registrar, report_connection_lost};
 use super::shared_record::SharedOps;
 use super::startup_hold::StartupHold;
@@ -150,7 +152,9 @@ impl Shard {
         let connections = ConnectionTable::new(hasher, config.move_rate);
         let node_counts = NodeCounts::new(&config.apps, config.shard, config.shards);
         let calls = CallTable::new(hasher, &config.sealer, node_counts);
-        let cx = ShardContext::new(config, &AllKinds, hasher, rng);
+        let mut cx = ShardContext::new(config, &AllKinds, hasher, rng);
+        queues::on_view(&mut cx, Instant::START);
+        queues::on_apps(&mut cx, Instant::START);
 
         Self {
             duties: Duties::new(&cx, startup.until),
@@ -265,6 +269,7 @@ impl Shard {
         self.cx.peers.renew(apps.peers(), now);
         self.on_peers_changed(now);
         self.cx.set_apps(apps);
+        queues::on_apps(&mut self.cx, now);
 
         self.cdrs.reload(&mut self.cx, now);
         self.cx.transport.update_single_peers(&self.cx.peers);
@@ -458,6 +463,7 @@ impl Shard {
             } => self.cx.on_frame(from, session, &bytes, now),
             Input::View(view) => {
                 let before = self.cx.set_view(view, now);
+                queues::on_view(&mut self.cx, now);
                 self.subscriptions.on_view(&self.cx, now);
                 self.refreshes.on_view(&self.cx, &before, now);
                 self.duties.reassign(&mut self.cx, now);
@@ -491,6 +497,12 @@ impl Shard {
             Input::Logins(report) => self.cx.admission().on_logins(&report, now),
             Input::PeerConnection(message) => self.on_peer_connection(&message, now),
             Input::Counts(counts) => self.calls.on_counts(&counts),
+            Input::Queues(shard, message) => {
+                let member = self.me();
+                let message = Arc::unwrap_or_clone(message);
+                let from = ShardAddress { member, shard };
+                self.cx.queues.core.on_message(from, message, now);
+            }
             Input::VirtualIpAcquired(listener) => {
                 self.cx.sender().on_address_arrived(listener, now);
             }
@@ -563,6 +575,7 @@ impl Shard {
 
         self.registrar.on_timeout(&mut self.cx, now);
         self.shared_ops.on_timeout(&mut self.cx, now);
+        queues::on_timeout(&mut self.cx, now);
         self.orphans.on_timeout(&mut self.cx, now);
         self.dialog_probes.on_timeout(&mut self.cx, now);
         self.discarded.on_timeout(&mut self.cx, now);
@@ -637,6 +650,7 @@ impl Shard {
 
             match self.cx.cluster.poll_effect(now) {
                 Some(effect) => self.on_effect(effect, now),
+                None if queues::poll(&mut self.calls(), now) => {}
                 None if self.cx.cluster.connectivity_mut().poll_contact_probe(now) => {
                     self.contact_probes.send(&mut self.cx, now);
                 }
@@ -687,6 +701,7 @@ impl Shard {
             self.control_requests.next_deadline(),
             self.registrar.next_deadline(),
             self.shared_ops.next_deadline(),
+            self.cx.queues.next_deadline(),
             self.subscriptions.next_deadline(),
             self.cx.sent_reports.next_deadline(),
             self.orphans.next_deadline(),

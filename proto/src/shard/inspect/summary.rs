@@ -40,6 +40,7 @@ pub(crate) fn summary(
     let gauges = totals.gauges;
     let stats = cx.cluster.stats();
 
+    let (queues, paced_trunks) = cx.queues.core.hosted(now).unwrap_or_default();
     Summary {
         calls_owned: gauges.owned,
         calls_replica: gauges.copies,
@@ -105,6 +106,8 @@ pub(crate) fn summary(
         peers: peer_summaries(cx, duties, now),
         duties: duties.describe(cx, now),
         duty_runs: cx.stats.duties.list(),
+        queues,
+        paced_trunks,
     }
 }
 

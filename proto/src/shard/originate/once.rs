@@ -141,7 +141,7 @@ pub(crate) fn encode_request(
     app: String,
     payload: Bytes,
 ) -> Result<Bytes, OriginateError> {
-    let Some(handler) = cx.apps.named(&app).filter(|app| app.lingers()) else {
+    let Some(handler) = cx.apps.named(&app).filter(|app| app.lingers()).cloned() else {
         let reason =
             format!("application {app} does not exist or does not accept originate requests");
         return Err(OriginateError::Rejected(reason));
@@ -154,6 +154,12 @@ pub(crate) fn encode_request(
     let checked = catch_unwind(AssertUnwindSafe(|| handler.check_originate(&payload)))
         .map_err(|_| on_panic(cx))?;
     checked.map_err(|error| OriginateError::Rejected(error.to_string()))?;
+
+    let mut trunks = handler.awaited_trunks(&payload, &cx.peers);
+    let is_full = |trunk: &String| cx.queues.core.reporter.is_backlog_full(trunk);
+    if !trunks.is_empty() && trunks.iter().all(is_full) {
+        return Err(OriginateError::Backlog(trunks.swap_remove(0)));
+    }
 
     let ticket = cx.ids.random();
     let request = OriginateRequest {

@@ -44,7 +44,9 @@ use self::message_fork::MessageForks;
 use self::pushes::Reminders;
 pub(crate) use self::pushes::{PushReason, on_call_task_failed, push_task};
 pub(crate) use self::queue::RegisterQueue;
-pub(crate) use self::record::{BindingsMerge, describe, keep_best_binding_per_ua, try_hold};
+pub(crate) use self::record::{
+    BindingsMerge, describe, has_phone, keep_best_binding_per_ua, try_hold,
+};
 use self::record::{DUE_MAX, load_bindings, store_bindings, user_of};
 pub use self::requests::unregister;
 pub(crate) use self::requests::{

@@ -32,6 +32,11 @@ pub(super) fn load_bindings(cx: &ShardContext, key: CallId, now: Instant) -> Opt
 }
 
 /// Decodes the state of a user's record. It is empty until the first REGISTER has been accepted.
+/// Returns whether this shard owns a user's bindings, and a call could ring or wake one of them.
+pub(crate) fn has_phone(cx: &ShardContext, key: CallId, now: Instant) -> bool {
+    load_bindings(cx, key, now).is_some_and(|bindings| !bindings.current_and_dormant().is_empty())
+}
+
 fn decode(state: &[u8], age_ms: u32) -> Option<Bindings> {
     let bindings = Bindings::read(state, age_ms);
     if bindings.is_none() && !state.is_empty() {

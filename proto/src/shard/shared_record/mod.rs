@@ -32,6 +32,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum number of pending operations per shard. Further ones fail with [`TaskError::Busy`].
 const PENDING_MAX: usize = 4_096;
 
+/// The number of an operation that no call's task has requested.
+const SHARD_OPERATION: u32 = u32::MAX;
+
 /// The error for an unknown record while this member reaches only a minority. Unreachable members
 /// may have the record, so creating it here could steal a lock.
 const CUT_OFF: &str = "the record is unknown here, and too few members are reachable to confirm \
@@ -156,7 +159,7 @@ impl SharedOps {
 }
 
 /// Returns the key of the shared record `name`.
-fn key_of(cx: &ShardContext, name: &str) -> CallId {
+pub(crate) fn key_of(cx: &ShardContext, name: &str) -> CallId {
     CallId {
         position: cx.ids.sealer.position(format!("shared{name}").as_bytes()),
         nonce: SHARED.into(),
@@ -165,12 +168,29 @@ fn key_of(cx: &ShardContext, name: &str) -> CallId {
 
 /// Returns the value of the shared record `name`, if this shard owns that record.
 pub(crate) fn owned_value(cx: &ShardContext, name: &str, now: Instant) -> Option<Bytes> {
-    let (state, age) = cx.cluster.owned(key_of(cx, name)).state(now)?;
+    owned_record(cx, key_of(cx, name), now)?.value
+}
+
+/// Returns a shared record, if this shard owns it.
+pub(crate) fn owned_record(cx: &ShardContext, key: CallId, now: Instant) -> Option<SharedRecord> {
+    let (state, age) = cx.cluster.owned(key).state(now)?;
     let aged = AgedState {
         state: &state,
         age_ms: millis(age),
     };
-    SharedValue::read(aged).into_value()
+    Some(SharedValue::read(aged).into_record())
+}
+
+/// Sends a change of the shard's own once. It gets no response.
+pub(crate) fn send_change(cx: &mut ShardContext, name: &str, change: Change, now: Instant) {
+    let (call, _) = cx.ids.new_call_key(&cx.node);
+    let run = OperationId {
+        call,
+        number: SHARD_OPERATION,
+        epoch: 0,
+    };
+    let body = SharedMessage::Change(run, change).body();
+    cx.send_signal(key_of(cx, name), body, now);
 }
 
 /// Identifies the write of a call's task, and becomes the version of the written value. It omits
@@ -217,6 +237,11 @@ pub(crate) fn serve(
         Ok(before)
     };
 
+    if run.number == SHARD_OPERATION {
+        cx.queues.has_bucket_changed = true;
+        cx.cluster.owned_mut(key).replicate_now();
+        return;
+    }
     let message = GatedOutput::Signal(run.call, SharedMessage::response(run, outcome));
     message.hold(&mut cx.cluster, key, Trigger::Input, now);
 }

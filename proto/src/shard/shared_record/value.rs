@@ -64,8 +64,9 @@ impl SharedValue {
         codec::encode(self).into()
     }
 
-    pub(super) fn into_value(self) -> Option<Bytes> {
-        self.value
+    pub(super) fn into_record(self) -> SharedRecord {
+        let version = self.version();
+        SharedRecord::new(self.value, version, false)
     }
 
     fn version(&self) -> Option<SharedVersion> {

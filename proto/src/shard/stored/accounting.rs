@@ -14,18 +14,29 @@ use crate::shard::common::codec;
 
 const ACCOUNTING_ENTRY: LegId = LegId::NONE;
 const TRANSFERS_TAG: Tag = 1;
+const QUEUED_TAG: Tag = 2;
+const AGENT_LEGS_TAG: Tag = 3;
 
 /// Returns the entry for the list of peers.
 pub(super) fn to_entry(accounting: &Accounting) -> (LegId, String) {
+    let mut fields = Extensions::default();
+    if let Some(transfers) = &accounting.transfers {
+        fields.set(TRANSFERS_TAG, transfers);
+    }
+    if let Some(queued_ms) = &accounting.queued_ms {
+        fields.set(QUEUED_TAG, queued_ms);
+    }
+    if !accounting.agent_legs.is_empty() {
+        fields.set(AGENT_LEGS_TAG, &accounting.agent_legs);
+    }
+
     // Extension fields follow the last section, also if that is an empty list.
-    let mut bytes = if accounting.lost_legs.is_empty() && accounting.transfers.is_none() {
+    let mut bytes = if accounting.lost_legs.is_empty() && fields.is_empty() {
         codec::encode(accounting)
     } else {
         codec::encode(&(accounting, &accounting.lost_legs))
     };
-    if let Some(transfers) = &accounting.transfers {
-        let mut fields = Extensions::default();
-        fields.set(TRANSFERS_TAG, transfers);
+    if !fields.is_empty() {
         bytes.extend(fields.encode());
     }
     (ACCOUNTING_ENTRY, BASE64_NOPAD.encode(&bytes))
@@ -44,7 +55,10 @@ pub(super) fn take_from(
         .map_err(|_| PostcardError::custom("invalid Base64"))?;
     let (mut accounting, mut suffix) = Suffix::split::<Accounting>(&bytes)?;
     accounting.lost_legs = suffix.section()?.unwrap_or_default();
-    accounting.transfers = suffix.finish()?.get(TRANSFERS_TAG)?;
+    let fields = suffix.finish()?;
+    accounting.transfers = fields.get(TRANSFERS_TAG)?;
+    accounting.queued_ms = fields.get(QUEUED_TAG)?;
+    accounting.agent_legs = fields.get(AGENT_LEGS_TAG)?.unwrap_or_default();
     Ok(Some(accounting))
 }
 

@@ -33,6 +33,7 @@ use callring_proto::app::{Apps, OriginateError, SignalError, Users};
 use callring_proto::base::ids::{CallId, MemberId, NodeId};
 use callring_proto::cluster::view::View;
 use callring_proto::io::{ControlRequest, ControlResponse, TraceRules};
+use callring_proto::queues;
 pub use callring_proto::shard::Scope;
 use callring_proto::shard::{Shard, originate_once, unregister};
 use tokio::sync::{mpsc, watch};
@@ -173,6 +174,19 @@ impl Node {
             .query_shards(ControlRequest::Signal { key, body })
             .await;
         signal_result(responses)
+    }
+
+    /// Sends a request to the host of the queues, on whichever member that runs.
+    #[doc(hidden)]
+    pub async fn queues(&self, request: queues::Request) -> queues::Response {
+        match self
+            .query_shards(ControlRequest::Queues(request))
+            .await
+            .pop()
+        {
+            Some(ControlResponse::Queues(response)) => response,
+            _ => Err(queues::QueueError::Unavailable),
+        }
     }
 
     /// Removes all bindings of `user` (such as `alice@example.com`), or only the one with the

@@ -36,7 +36,7 @@ impl NodeRuntime {
                 let counter = self.next_shard.fetch_add(1, Ordering::Relaxed);
                 counter.checked_rem(self.inboxes.len())
             }
-            ControlRequest::Ban { .. } => Some(0),
+            ControlRequest::Ban { .. } | ControlRequest::Queues(_) => Some(0),
             ControlRequest::Summary
             | ControlRequest::Calls(_)
             | ControlRequest::Users(_)
@@ -51,6 +51,7 @@ impl NodeRuntime {
         let time_limit = match &request {
             ControlRequest::Signal { .. }
             | ControlRequest::Originate { .. }
+            | ControlRequest::Queues(_)
             | ControlRequest::OriginateOnce { .. } => COMMAND_TIMEOUT,
             ControlRequest::Call(_)
             | ControlRequest::Summary

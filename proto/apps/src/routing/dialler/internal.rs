@@ -26,12 +26,15 @@ pub(crate) const NOT_REPLACEABLE: u16 = 481;
 /// The header field that has the [`ReplacementRequest`], in JSON.
 const REQUEST_FIELD: &str = "Callring-Replaces";
 
+/// The header field with which a queue's caller names the ticket of a taker.
+pub(crate) const QUEUE_FIELD: &str = "Callring-Queue";
+
 /// Precedes the application's name in [`InternalTarget::uri`].
 const APPLICATION_SCHEME: &str = "application:";
 
 /// Returns whether a header field has a meaning only in the INVITE of an internal dialog.
 pub(crate) fn is_internal_field(name: &str) -> bool {
-    is_among(name, &[REQUEST_FIELD, APPLICATION_FIELD])
+    is_among(name, &[REQUEST_FIELD, APPLICATION_FIELD, QUEUE_FIELD])
 }
 
 /// The address and the dialog with which another call can be dialled over an internal dialog. That

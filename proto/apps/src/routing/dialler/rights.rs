@@ -75,6 +75,8 @@ pub(crate) struct Target<'a> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Priority {
     NewCall,
+    /// The host of the queues has granted the leg a channel of its peer.
+    Paced,
     /// The leg replaces a lost one of an answered call, and takes precedence over new calls.
     Redial,
     /// The peer decides whether it can take the call, whatever its limits and its health are.
@@ -170,40 +172,61 @@ impl<'a> Target<'a> {
             return Err(tls::NOT_SECURE);
         }
 
-        let Some(peer) = peer else {
-            return Ok(call.dial(dial));
+        let leg = match peer {
+            Some(peer) => dial_peer(call, router, peer, dial, priority)?,
+            None => call.dial(dial),
         };
-
-        // A redial checks the peer's limits directly: `room` tests whether one more call fits, with
-        // 0 other calls pending. `Command::Enter` then counts the new leg as a call of that peer.
-        if priority == Priority::Redial {
-            peer_table(call)
-                .check_limits(peer, 0, context.now)
-                .or(Err(503_u16))?;
+        if let (ChosenBy::Registration(_), Some(callee)) = (self.chosen_by, Callee::of(self.uri)) {
+            let command = Command::NameCallee(callee.user.to_owned());
+            call.at(leg).push_command(command);
         }
-        if priority != Priority::NewCall {
-            let leg = call.dial(dial);
-            call.at(leg).push_command(Command::Enter(peer.to_owned()));
-            return Ok(leg);
-        }
-
-        // A peer that is down is not dialled, unless the INVITE has a flow of its own. The
-        // parameter `peer` selects the outbound proxy, if several peers share the host.
-        let hop = format!("{};peer={peer}", next_hop_uri(&dial.target, &dial.routes));
-        if dial.flow.is_none() && call.is_target_down(&hop) {
-            let is_stalled_pbx = peer_table(call).is_target_stalled(&hop) && router.is_pbx(&hop);
-            if !is_stalled_pbx {
-                call.explain_failure(503, Reason::PeerDown.by(EndedBy::Callring));
-                call.skip_target(peer, dial);
-                return Err(503);
-            }
-            // A PBX that has only just stopped responding may merely be slow. The INVITE waits for
-            // it: clearing `others` disables the short timeout that leads to another target.
-            dial.has_alternative = false;
-        }
-
-        call.dial_peer(peer, dial).or(Err(503))
+        Ok(leg)
     }
+}
+
+/// Starts a leg that counts as a call of `peer`, unless that is down or at a limit.
+fn dial_peer<S>(
+    call: &mut Call<'_, S>,
+    router: &dyn Router,
+    peer: &str,
+    mut dial: Dial,
+    priority: Priority,
+) -> Result<LegId, u16> {
+    // A redial checks the peer's limits directly: `room` tests whether one more call fits, with
+    // 0 other calls pending. `Command::Enter` then counts the new leg as a call of that peer.
+    if priority == Priority::Redial {
+        peer_table(call)
+            .check_limits(peer, 0, call.context().now)
+            .or(Err(503_u16))?;
+    }
+    if matches!(priority, Priority::Redial | Priority::Emergency) {
+        let leg = call.dial(dial);
+        call.at(leg).push_command(Command::Enter(peer.to_owned()));
+        return Ok(leg);
+    }
+
+    // A peer that is down is not dialled, unless the INVITE has a flow of its own. The
+    // parameter `peer` selects the outbound proxy, if several peers share the host.
+    let hop = format!("{};peer={peer}", next_hop_uri(&dial.target, &dial.routes));
+    if dial.flow.is_none() && call.is_target_down(&hop) {
+        let is_stalled_pbx = peer_table(call).is_target_stalled(&hop) && router.is_pbx(&hop);
+        if !is_stalled_pbx {
+            call.explain_failure(503, Reason::PeerDown.by(EndedBy::Callring));
+            call.skip_target(peer, dial);
+            return Err(503);
+        }
+        // A PBX that has only just stopped responding may merely be slow. The INVITE waits for
+        // it: clearing `others` disables the short timeout that leads to another target.
+        dial.has_alternative = false;
+    }
+
+    if priority == Priority::Paced {
+        let leg = call.dial(dial);
+        call.at(leg)
+            .push_command(Command::EnterPaced(peer.to_owned()));
+        return Ok(leg);
+    }
+    call.dial_peer(peer, dial).or(Err(503))
 }
 
 /// Returns whether one of the `dial_to` patterns allows the target.

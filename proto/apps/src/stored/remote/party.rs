@@ -22,6 +22,7 @@ use crate::remote::party::{
     Parties, Party, PartyStage, PendingReferral, PendingRequest, ReferralUris, Referrer,
 };
 use crate::remote::party_stream::Stream;
+use crate::remote::queue_ticket::{DialWait, QueueAttempt, QueueEntry};
 use crate::remote::settings::TargetAuthor;
 use crate::remote::speech_input::{RepeatablePrompts, SpeechInput, SpeechListener};
 use crate::routing::dialler::forking::Forking;
@@ -176,6 +177,9 @@ impl<'a> StoredParty<'a> {
             is_hidden_audibly: extension.is_hidden_audibly,
             is_superseded: extension.is_superseded,
             is_successor: extension.is_successor,
+            queue: extension.queue.into_owned(),
+            queue_attempt: extension.queue_attempt.into_owned(),
+            dial_wait: extension.dial_wait.into_owned(),
         }
     }
 }
@@ -248,6 +252,12 @@ pub(super) struct PartyExtension<'a> {
     is_superseded: bool,
     #[serde(skip_serializing_if = "is_default")]
     is_successor: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    queue: Cow<'a, Option<Box<QueueEntry>>>,
+    #[serde(skip_serializing_if = "is_default")]
+    queue_attempt: Cow<'a, Option<QueueAttempt>>,
+    #[serde(skip_serializing_if = "is_default")]
+    dial_wait: Cow<'a, Option<Box<DialWait>>>,
 }
 
 impl<'a> PartyExtension<'a> {
@@ -288,6 +298,9 @@ impl<'a> PartyExtension<'a> {
             is_hidden_audibly: party.is_hidden_audibly,
             is_superseded: party.is_superseded,
             is_successor: party.is_successor,
+            queue: Cow::Borrowed(&party.queue),
+            queue_attempt: Cow::Borrowed(&party.queue_attempt),
+            dial_wait: Cow::Borrowed(&party.dial_wait),
         }
     }
 }

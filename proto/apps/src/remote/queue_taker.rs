@@ -1,0 +1,118 @@
+//! Connects a *taker*, which is a party that is dialled as `queue:NAME`, to the first caller of
+//! that queue (QUEUES.md Q1).
+//!
+//! The caller's call dials the taker's over an internal dialog (SIP.md S7.2), and that leg answers
+//! for the taker. Each call accepts only one such connection for a ticket.
+
+use callring_app::internal_dialog::uri_for;
+use callring_app::queues::{QueueName, Role, TicketId};
+use callring_app::{Message, Reply, RequestId};
+use callring_base::ids::CallId;
+use serde::{Deserialize, Serialize};
+
+use super::arguments::StringList;
+use super::commands::Dial;
+use super::enqueue_command::QUEUE_PREFIX;
+use super::legs::Legs;
+use super::party::{Party, PartyId};
+use super::queue_ticket::{DialWait, new_ticket};
+use super::replacement;
+use super::setup::LegSetup;
+use crate::common::{Headers, Ms};
+use crate::routing::dialler::internal::{
+    InternalTarget, NOT_REPLACEABLE, QUEUE_FIELD, ReplacementRequest,
+};
+
+/// What the caller's call shows as the target of its leg to a taker.
+const TAKER_URI: &str = "sip:queue@callring.invalid";
+
+/// The value of [`QUEUE_FIELD`], in JSON.
+#[derive(Serialize, Deserialize)]
+struct Connection {
+    /// The number of the taker's ticket.
+    ticket: u32,
+    caller: CallId,
+    waited_ms: Ms,
+}
+
+/// Makes a party wait for a caller, if its target is a queue.
+pub(super) fn start(legs: &mut Legs<'_>, party_id: PartyId, note: Option<String>) {
+    let party = &mut legs.parties[party_id];
+    let Some(dialing) = &mut party.dialing else {
+        return;
+    };
+    let is_queue = |target: &mut String| target.starts_with(QUEUE_PREFIX);
+    let Some(target) = dialing.untried.pop_if(is_queue) else {
+        return;
+    };
+
+    let queue = QueueName {
+        app: legs.settings.name.to_owned(),
+        name: target[QUEUE_PREFIX.len()..].to_owned(),
+    };
+    let ticket = new_ticket(legs.numbers.next(), Role::Taker { queue, note }, legs.now);
+    party.dial_wait = Some(Box::new(DialWait::new(ticket, dialing.ring_ms)));
+    party.cdr.to = target;
+
+    // Its partner gets ringback meanwhile, as from a phone that rings.
+    party.has_rung = true;
+    if legs.parties.partner_of(party_id).is_some() {
+        legs.ring();
+    }
+}
+
+/// Returns the command and the target with which the call `caller` dials a taker.
+pub(super) fn dial(taker: TicketId, caller: CallId, waited_ms: Ms) -> (Dial, InternalTarget) {
+    let target = InternalTarget {
+        uri: uri_for(taker.call),
+        party: TAKER_URI.to_owned(),
+        tag: String::new(),
+        is_early_only: false,
+    };
+    let connection = Connection {
+        ticket: taker.number,
+        caller,
+        waited_ms,
+    };
+    let connection = serde_json::to_string(&connection).expect("all keys are strings");
+
+    let dial = Dial {
+        to: StringList(vec![target.uri.clone()]),
+        headers: Headers(vec![(QUEUE_FIELD.to_owned(), connection)]),
+        ..Dial::default()
+    };
+    (dial, target)
+}
+
+/// Handles the initial INVITE of an internal leg. Returns false if it is not from a queue's caller.
+pub(super) fn on_invite(setup: &mut LegSetup<'_>, id: RequestId, invite: &Message) -> bool {
+    let field = invite.header_named(QUEUE_FIELD);
+    let Some(connection) = field.and_then(|json| serde_json::from_str::<Connection>(json).ok())
+    else {
+        return false;
+    };
+
+    let legs = &mut setup.legs;
+    let is_taker = |party: &Party| {
+        party.dial_wait.as_ref().is_some_and(|wait| {
+            wait.ticket.number == connection.ticket
+                && matches!(wait.ticket.role, Role::Taker { .. })
+        })
+    };
+    let is_allowed = |party_id: &PartyId| {
+        let partner = legs.parties.partner_of(*party_id);
+        let partner_leg = partner.and_then(|partner| legs.parties[partner].leg);
+        let request = ReplacementRequest::of(invite);
+        request.is_some_and(|request| !request.lacks_tls(&legs.call, partner_leg))
+    };
+    let Some(party_id) = legs.parties.find(is_taker).filter(is_allowed) else {
+        legs.call.respond(id, Reply::new(NOT_REPLACEABLE));
+        return true;
+    };
+
+    if let Some(wait) = &mut legs.parties[party_id].dial_wait {
+        wait.taken = Some((connection.caller, connection.waited_ms));
+    }
+    replacement::pick_up(setup, party_id, id);
+    true
+}
