@@ -21,6 +21,8 @@ pub enum Place {
     Flag(&'static str),
     /// A required setting that was not given.
     Missing(&'static str),
+    /// A setting that was not given, and that the node has derived from this source.
+    Derived(&'static str),
 }
 
 impl fmt::Display for Place {
@@ -29,6 +31,7 @@ impl fmt::Display for Place {
             Self::File { file, line, key } if key.is_empty() => write!(f, "{file}:{line}"),
             Self::File { file, line, key } => write!(f, "{file}:{line}: {key}"),
             Self::Env(name) | Self::Flag(name) | Self::Missing(name) => f.write_str(name),
+            Self::Derived(source) => write!(f, "derived from {source}"),
         }
     }
 }

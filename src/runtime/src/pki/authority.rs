@@ -77,6 +77,40 @@ fn extra_sans(certificate: &X509Certificate<'_>) -> Vec<String> {
     names.filter_map(text).skip(1).collect()
 }
 
+/// Returns a certificate's public key and its further names, which its replacement keeps.
+fn key_and_sans(certificate: &X509Certificate<'_>) -> Option<(SubjectPublicKeyInfo, Vec<String>)> {
+    let key = SubjectPublicKeyInfo::from_der(certificate.public_key().raw).ok()?;
+    Some((key, extra_sans(certificate)))
+}
+
+/// Returns the sorted names of the nodes that have both their certificate and their private key in
+/// `dir`. A directory that cannot be read has none.
+#[must_use]
+pub fn own_names(dir: &Path) -> Vec<String> {
+    let is_own = |name: &String| {
+        let pem = read(&dir.join(format!("{name}.pem")), "").unwrap_or_default();
+        let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok();
+        let parsed = der.as_ref().map(webpki::EndEntityCert::try_from);
+        // The directory may also contain SIP certificates, which name a domain.
+        check_name(dir, name).is_ok()
+            && matches!(parsed, Some(Ok(parsed)) if parsed.valid_dns_names().next() == Some(name))
+    };
+    file_stems(dir, ".key").into_iter().filter(is_own).collect()
+}
+
+/// Returns the sorted names of the files in `dir` that end with `extension`, without it.
+fn file_stems(dir: &Path, extension: &str) -> Vec<String> {
+    let files = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let mut stems: Vec<String> = files
+        .filter_map(|file| {
+            let file = file.file_name().into_string().ok()?;
+            Some(file.strip_suffix(extension)?.to_owned())
+        })
+        .collect();
+    stems.dyn_sort();
+    stems
+}
+
 impl Authority {
     pub(crate) fn read(dir: &Path) -> Result<Self, PkiError> {
         let ca_path = dir.join(CA_PEM);
@@ -170,16 +204,30 @@ impl Authority {
 
     /// Returns the sorted names of all nodes with an unrevoked certificate.
     pub(crate) fn certified_node_names(&self) -> Vec<String> {
-        let files = std::fs::read_dir(&self.dir).into_iter().flatten().flatten();
-        let names = files.filter_map(|file| {
-            let file = file.file_name().into_string().ok()?;
-            Some(file.strip_suffix(".pem")?.to_owned())
-        });
-        let mut names: Vec<String> = names
-            .filter(|name| self.issued_certificate(name).is_some())
-            .collect();
-        names.dyn_sort();
+        let mut names = file_stems(&self.dir, ".pem");
+        names.retain(|name| self.issued_certificate(name).is_some());
         names
+    }
+
+    /// Adds `address` to the certificate of `name`, unless that has an IP address. Returns true if
+    /// it did.
+    pub(crate) fn add_address(
+        &self,
+        name: &str,
+        address: IpAddr,
+        now: SystemTime,
+    ) -> Result<bool, PkiError> {
+        let old_pem = self.issued_certificate(name).unwrap_or_default();
+        let Some((key, mut sans)) = with_certificate(&old_pem, key_and_sans).flatten() else {
+            return Ok(false);
+        };
+        if sans.iter().any(|san| san.parse::<IpAddr>().is_ok()) {
+            return Ok(false);
+        }
+
+        sans.push(address.to_canonical().to_string());
+        let certificate = self.certify(name, sans, &key, now)?;
+        replace_file(&self.dir.join(format!("{name}.pem")), &certificate)
     }
 
     /// Renews the certificate of `name` if it expires soon or was issued by a former CA. Returns
@@ -190,16 +238,14 @@ impl Authority {
         let soon = (now + RENEWAL_MARGIN).duration_since(UNIX_EPOCH);
         let soon = i64::try_from(soon.unwrap_or_default().as_secs()).unwrap_or(i64::MAX);
 
-        // If the old certificate is due for renewal, this returns its public key and its further
-        // names, which the new one keeps.
+        // This returns `None` unless the old certificate is due for renewal.
         let renewal_inputs = |old: &X509Certificate<'_>| {
             let expires_soon = old.validity().not_after.timestamp() < soon;
             let has_former_ca = Some(old.issuer().as_raw()) != ca_subject.as_deref();
             if !expires_soon && !has_former_ca {
                 return None;
             }
-            let key = SubjectPublicKeyInfo::from_der(old.public_key().raw).ok()?;
-            Some((key, extra_sans(old)))
+            key_and_sans(old)
         };
 
         let Some(old_pem) = self.issued_certificate(name) else {

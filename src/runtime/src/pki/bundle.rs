@@ -102,7 +102,8 @@ impl CredentialBundle {
 
     /// Writes the files without checking the signature, the certificate last. The node can start
     /// after any of the writes.
-    pub(crate) fn write_files(&self, dir: &Path, name: &str) -> Result<(), PkiError> {
+    #[doc(hidden)]
+    pub fn write_files(&self, dir: &Path, name: &str) -> Result<(), PkiError> {
         if replace_file(&dir.join(CA_PEM), &self.ca_pem)? {
             prune_revocations(dir, &self.revoked, &self.ca_pem)?;
         }

@@ -19,11 +19,13 @@ use rustls::CertificateError;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use serde::{Deserialize, Serialize};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
+use super::shared_files::{self, SharedFile};
 use super::tokens::{JoinRequest, Token, announce, fingerprint};
 use super::{Authority, CA_PEM, CredentialBundle};
 use crate::http;
@@ -39,8 +41,9 @@ use crate::util::tls::{ChainCheck, Verifier, provider, tls13_client};
 
 const PATH: &str = "/v1/join";
 const REQUEST_BYTES_MAX: usize = 4 << 10;
-const BUNDLE_BYTES_MAX: usize = 1 << 20;
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Room for the credentials, and for the shared files in base64 with their paths.
+const RESPONSE_BYTES_MAX: usize = 2 * shared_files::BYTES_MAX as usize;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of attempts to connect to the issuer, since machines start in any order.
 const CONNECT_ATTEMPTS: u32 = 30;
 /// The timeout of one attempt, and the pause before the next.
@@ -48,6 +51,17 @@ const CONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the issuer's membership view.
 type CurrentView = Arc<dyn Fn() -> Arc<View> + Send + Sync>;
+
+/// The issuer's response to a node that it admits.
+#[derive(Serialize, Deserialize)]
+pub struct Admission {
+    /// The node's certificate and the cluster's keys.
+    #[serde(flatten)]
+    pub bundle: CredentialBundle,
+    /// The files that the token grants, if the node has requested them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub files: Vec<SharedFile>,
+}
 
 /// The state of the route for join requests.
 #[derive(Clone)]
@@ -133,7 +147,7 @@ async fn admit(
     State(state): State<JoinState>,
     Extension(ClientAddr(remote)): Extension<ClientAddr>,
     Json(join_request): Json<JoinRequest>,
-) -> JsonResult<CredentialBundle> {
+) -> JsonResult<Admission> {
     let view = (state.view)();
     let name = join_request.name.clone();
     let member = view.node(NodeId::of(&name));
@@ -143,7 +157,9 @@ async fn admit(
     let dir = state.dir.lock_owned().await;
     let admitted = blocking(move || {
         let authority = Authority::read(&dir).map_err(|_| "the issuer cannot read its CA")?;
-        authority.admit(&join_request, remote.ip(), is_member, SystemTime::now())
+        let bundle = authority.admit(&join_request, remote.ip(), is_member, SystemTime::now())?;
+        let files = shared_files::read(&join_request.granted_files(&dir))?;
+        Ok::<_, String>(Admission { bundle, files })
     })
     .await;
 
@@ -164,6 +180,24 @@ pub async fn join(token: &Token, dir: &Path, name: &str) -> Result<(), String> {
     let join_request = token
         .join_request(dir, name)
         .map_err(|error| error.to_string())?;
+    let admission = request_admission(token, &join_request).await?;
+    admission
+        .bundle
+        .write_files(dir, name)
+        .map_err(|error| error.to_string())
+}
+
+/// Enrols the node `name` with the issuer, and also fetches the files that the token grants. It
+/// writes only the node's private key to `dir`.
+pub async fn fetch_with_files(token: &Token, dir: &Path, name: &str) -> Result<Admission, String> {
+    let mut join_request = token
+        .join_request(dir, name)
+        .map_err(|error| error.to_string())?;
+    join_request.wants_files = true;
+    request_admission(token, &join_request).await
+}
+
+async fn request_admission(token: &Token, join_request: &JoinRequest) -> Result<Admission, String> {
     let body = serde_json::json!(join_request).to_string();
 
     let at = &token.address;
@@ -185,18 +219,11 @@ pub async fn join(token: &Token, dir: &Path, name: &str) -> Result<(), String> {
         sleep(CONNECT_INTERVAL).await;
     };
 
-    let result = timeout(REQUEST_TIMEOUT, request_bundle(token, stream, body)).await;
-    let bundle = result.map_err(|_| format!("the request to the issuer at {at} timed out"))??;
-    bundle
-        .write_files(dir, name)
-        .map_err(|error| error.to_string())
+    let result = timeout(REQUEST_TIMEOUT, exchange(token, stream, body)).await;
+    result.map_err(|_| format!("the request to the issuer at {at} timed out"))?
 }
 
-async fn request_bundle(
-    token: &Token,
-    stream: TcpStream,
-    body: String,
-) -> Result<CredentialBundle, String> {
+async fn exchange(token: &Token, stream: TcpStream, body: String) -> Result<Admission, String> {
     let address = &token.address;
     let config = tls13_client()
         .dangerous()
@@ -213,7 +240,7 @@ async fn request_bundle(
     })?;
 
     let request = http::request(address, Method::POST, PATH, body.into())?;
-    let (status, body) = http::send(Box::new(stream), request, BUNDLE_BYTES_MAX).await?;
+    let (status, body) = http::send(Box::new(stream), request, RESPONSE_BYTES_MAX).await?;
     serde_json::from_slice(&body).map_err(|_| match serde_json::from_slice(&body) {
         Ok(ErrorResponse { error }) => {
             format!("the issuer at {address} rejected the request: {error}")

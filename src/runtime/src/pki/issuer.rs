@@ -16,7 +16,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -223,6 +223,10 @@ pub fn spawn(
             }
         };
 
+        if let Some((_, advertised)) = addresses {
+            certify_own_address(&dir, keyring.node.name(), advertised.ip()).await;
+        }
+
         let issuer = Issuer {
             cluster: cluster.clone(),
             keyring: keyring.clone(),
@@ -235,6 +239,25 @@ pub fn spawn(
         tokio::join!(issuer.run(), joins);
     });
     tasks
+}
+
+/// Gives the issuer's certificate its address, which a node that joins by token gets too, so that
+/// its admin interface can be reached by it. The first round installs the new certificate.
+async fn certify_own_address(dir: &Path, name: &str, address: IpAddr) {
+    let dir = dir.to_owned();
+    let name = name.to_owned();
+    let add = move || Authority::read(&dir)?.add_address(&name, address, SystemTime::now());
+
+    match blocking(add).await {
+        Ok(true) => tracing::info!(%address, "this node's certificate now has its address"),
+        Ok(false) => {}
+        Err(reason) => {
+            tracing::warn!(
+                why = reason,
+                "cannot add this node's address to its certificate"
+            );
+        }
+    }
 }
 
 /// The state that the issuer keeps between its maintenance rounds.

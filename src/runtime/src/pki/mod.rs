@@ -22,6 +22,9 @@ mod revoked;
 #[doc(hidden)]
 pub mod rotation;
 mod secrets;
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub mod shared_files;
 mod signature;
 #[cfg(feature = "server")]
 mod standalone;
@@ -32,6 +35,9 @@ pub mod tokens;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub use self::authority::own_names;
 #[cfg(feature = "server")]
 pub use self::bundle::CredentialBundle;
 #[cfg(feature = "server")]

@@ -92,6 +92,9 @@ pub struct TokenRecord {
     pub uses: Option<u32>,
     /// The names of the nodes that have joined with it.
     pub joined: Vec<String>,
+    /// The issuer's files that a node may fetch with the token.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    files: Vec<PathBuf>,
 }
 
 /// A node's request to join the cluster.
@@ -101,6 +104,18 @@ pub(crate) struct JoinRequest {
     pub(crate) name: String,
     /// A PKCS #10 request. Only its public key is used; its names are ignored.
     request_pem: String,
+    /// Whether the node requests the files that the token grants.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) wants_files: bool,
+}
+
+impl JoinRequest {
+    /// Returns the paths of the files to send in response. Call it only for an admitted request.
+    pub(super) fn granted_files(&self, dir: &Path) -> Vec<PathBuf> {
+        let record = TokenRecord::read(&file_of(dir, &hash_of(&self.secret).id));
+        let record = record.filter(|_| self.wants_files);
+        record.map_or_else(Vec::new, |record| record.files)
+    }
 }
 
 fn unix_seconds(at: SystemTime) -> u64 {
@@ -225,6 +240,7 @@ impl Token {
             expires: unix_seconds(now).saturating_add(lifetime.as_secs()),
             uses,
             joined: Vec::new(),
+            files: Vec::new(),
         };
         issued.write(dir)?;
 
@@ -234,6 +250,25 @@ impl Token {
             issuer,
             address,
         })
+    }
+
+    /// Lets the nodes that join with this token fetch `files` from the issuer, whose directory is
+    /// `dir`.
+    ///
+    /// # Errors
+    /// If the token's record cannot be updated.
+    pub fn grant_files(&self, dir: &Path, files: Vec<PathBuf>) -> Result<(), PkiError> {
+        let path = file_of(dir, &self.id());
+        let record = TokenRecord::read(&path).ok_or_else(|| PkiError::new(&path, "is missing"))?;
+        TokenRecord { files, ..record }.write(dir)
+    }
+
+    /// Whether the token's CA is one of those in `ca_pem`.
+    #[must_use]
+    pub fn is_from(&self, ca_pem: &[u8]) -> bool {
+        CertificateDer::pem_slice_iter(ca_pem)
+            .flatten()
+            .any(|ca| fingerprint(&ca) == self.fingerprint)
     }
 
     /// The ID by which the token is listed and revoked. It is not secret.
@@ -260,6 +295,7 @@ impl Token {
             secret: self.secret,
             name: name.to_owned(),
             request_pem: request.and_then(|request| request.pem()).map_err(failed)?,
+            wants_files: false,
         })
     }
 }
@@ -298,6 +334,13 @@ impl Authority {
             .is_some_and(|uses| token.joined.len() >= uses as usize)
         {
             return Err("the token is used up; create another with `callring token`".to_owned());
+        }
+
+        // The node has joined with another token, and the request proves that it has the key.
+        if has_same_key {
+            token.joined.push(name.clone());
+            token.write(dir).map_err(describe)?;
+            return self.bundle(name).map_err(describe);
         }
 
         let path = dir.join(format!("{name}.pem"));

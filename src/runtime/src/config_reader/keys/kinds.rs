@@ -237,8 +237,13 @@ impl Key<Text> {
 
     pub fn set_if_absent(&self, values: &mut GivenValues, text: Sourced<String>) {
         if self.given(values).is_none() {
-            values.set(self, GivenValue::Text(text));
+            self.set(values, text);
         }
+    }
+
+    /// Replaces the given value.
+    pub fn set(&self, values: &mut GivenValues, text: Sourced<String>) {
+        values.set(self, GivenValue::Text(text));
     }
 }
 

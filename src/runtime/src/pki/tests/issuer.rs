@@ -133,3 +133,43 @@ fn adjacent_rotation_stages_are_compatible() {
     assert_ne!(before.secrets.stateless, first.secrets.stateless);
     assert_eq!(before.secrets.position, first.secrets.position);
 }
+
+#[test]
+fn node_with_the_same_key_is_admitted_again_with_a_new_token() {
+    let dir = Dir::with_cluster("again");
+    let (node, impostor) = (Dir::new("again-node"), Dir::new("again-impostor"));
+    join(&dir, &token(&dir, 1), &node, "sip-2", 0).unwrap();
+
+    let second = token(&dir, 1);
+    let rejection = |node, name| join(&dir, &second, node, name, 0).unwrap_err();
+    assert!(rejection(&impostor, "sip-2").contains("already exists"));
+    join(&dir, &second, &node, "sip-2", 0).unwrap();
+    assert!(rejection(&impostor, "sip-3").contains("used up"));
+}
+
+#[test]
+fn files_are_sent_only_if_granted_and_requested() {
+    let (dir, node) = (Dir::with_cluster("grant"), Dir::new("grant-node"));
+    let (plain, granting) = (token(&dir, 1), token(&dir, 1));
+    granting.grant_files(&dir.0, vec!["/a".into()]).unwrap();
+    let count = |token: &Token, wants_files| {
+        let mut request = token.join_request(&node.0, "sip-2").unwrap();
+        request.wants_files = wants_files;
+        request.granted_files(&dir.0).len()
+    };
+
+    assert_eq!(count(&granting, true), 1);
+    assert_eq!(count(&granting, false), 0);
+    assert_eq!(count(&plain, true), 0);
+}
+
+#[test]
+fn address_is_added_once_to_a_certificate_without_one() {
+    let dir = Dir::with_cluster("address");
+    let authority = Authority::read(&dir.0).unwrap();
+    let add = |last| authority.add_address("sip-1", [10, 0, 0, last].into(), SystemTime::now());
+
+    assert_eq!(add(1), Ok(true));
+    assert_eq!(add(2), Ok(false));
+    dir.load("sip-1").unwrap();
+}
