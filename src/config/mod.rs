@@ -8,6 +8,8 @@
 //!
 //! The module `keys` lists the tables and their declared settings.
 //!
+//! Between the stages, `host_settings` adds the node's own name and address if they are missing.
+//!
 //! The files that the settings name, such as certificates, are read only when they are needed.
 
 mod admin;
@@ -21,6 +23,8 @@ mod embedded_table;
 mod env;
 mod farm;
 mod flags;
+pub(crate) mod host_addresses;
+mod host_settings;
 mod keys;
 mod keywords;
 mod limits;
@@ -74,6 +78,7 @@ use self::embedded::EmbeddedConfig;
 pub(crate) use self::embedded::{Embedded, EmbeddedApps};
 pub use self::env::Env;
 pub use self::flags::Flags;
+pub(crate) use self::host_settings::{host_name, serves_all_nodes};
 pub(crate) use self::logging::targets as log_targets;
 pub use self::peer_credentials::PeerLogin;
 pub use self::periodic::TaskConfig;
@@ -158,6 +163,9 @@ pub struct Config {
     /// One line for each setting that is valid but probably unintended.
     pub warnings: Vec<String>,
     shared_hash: u64,
+    /// Why the node cannot start on this host, which has no address that fits the seeds. The
+    /// configuration is still valid, so that it can be checked on any machine.
+    pub(crate) missing_address: Option<String>,
 }
 
 /// `[cluster]`, validated.
@@ -223,6 +231,7 @@ impl Config {
         };
 
         problems.extend(raw.overlay(env, flags));
+        let missing_address = host_settings::add_missing(&mut raw, &mut problems);
         virtual_ip_listeners::add_missing(&mut raw);
 
         let (name, text) = file.unwrap_or_default();
@@ -232,6 +241,7 @@ impl Config {
 
         let mut config = validate::validate(&raw, env, problems)?;
         config.embedded = embedded_config;
+        config.missing_address = missing_address;
         config.warnings.extend(env.warnings());
 
         let mut settings = show::list(&raw, &config, name, written);

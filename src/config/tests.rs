@@ -187,11 +187,6 @@ fn cluster_errors_give_line_and_remedy() {
              address to advertise to other nodes; set cluster.advertise or --cluster-advertise",
         ),
         (
-            "[cluster]\npki = \"p\"",
-            "node.name: a cluster node needs the name that is in its certificate; set name = \
-             \"sip-1\" or pass --name sip-1",
-        ),
-        (
             "[admin]\nlisten = \"10.0.0.1:8060\"",
             "c.toml:2: admin.listen: 10.0.0.1:8060 can be reached from outside this machine, so \
              [admin] needs tls = { cert = \"FILE\", key = \"FILE\" } and token_file = \"FILE\"",

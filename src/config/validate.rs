@@ -26,7 +26,7 @@ use super::{Cluster, Config, Env, VirtualIp, placement, virtual_ip_listeners};
 use crate::{cdr, trace};
 
 /// The default port of the links between nodes.
-const CLUSTER_PORT: u16 = 7060;
+pub(super) const CLUSTER_PORT: u16 = 7060;
 /// The default SIP address, suitable only for a trial on one machine.
 const SIP_DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 5060);
 
@@ -123,6 +123,7 @@ pub(super) fn validate(
         warnings: Vec::new(),
         // The caller computes it from the list of settings.
         shared_hash: 0,
+        missing_address: None,
     };
 
     let Validator { problems, warnings } = validator;

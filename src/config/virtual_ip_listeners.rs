@@ -79,7 +79,7 @@ pub(super) fn add_missing(raw: &mut RawConfig) {
 }
 
 /// Returns the IP address in `IP` or `HOST[:PORT]`.
-fn ip_of(address: &str) -> Option<IpAddr> {
+pub(super) fn ip_of(address: &str) -> Option<IpAddr> {
     address.parse().or_else(|_| host_of(address).parse()).ok()
 }
 

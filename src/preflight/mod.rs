@@ -9,7 +9,7 @@ mod members;
 mod ports;
 mod recordings;
 mod resolve;
-mod virtual_ip;
+pub(crate) mod virtual_ip;
 
 use std::time::SystemTime;
 
@@ -25,6 +25,11 @@ pub async fn run_checks(config: &Config) -> Vec<Finding> {
     let mut findings = Vec::new();
     for warning in first_of(config.warnings.clone()) {
         findings.push(Finding::warn("configuration", warning));
+    }
+
+    if let Some(reason) = &config.missing_address {
+        findings.push(Finding::fail("own address", reason));
+        return findings;
     }
 
     findings.extend(ports::check(config).await);

@@ -10,11 +10,11 @@ use crate::vip::conflict::hosts_with;
 use crate::vip::host::{self, Interface};
 use crate::vip::{keepalived, nftables, protocol};
 
-const SUBJECT: &str = "virtual IP";
+pub(crate) const SUBJECT: &str = "virtual IP";
 
 /// An address that fits no interface is a failure. A missing program or privilege is only a
 /// warning, because another user or another program may assign the address.
-pub(super) fn check(config: &Config) -> Vec<Finding> {
+pub(crate) fn check(config: &Config) -> Vec<Finding> {
     let Some(virtual_ip) = &config.virtual_ip else {
         return Vec::new();
     };

@@ -84,6 +84,9 @@ fn start_and_serve(args: &NodeArgs, executable: &Executable, env: &Env) -> Outco
     let mut given = args.settings.clone();
     given.issuer = token.as_ref().map(|token| token.address.clone());
     let mut listed = given.load(env, executable.embedded.as_ref())?;
+    if let Some(reason) = &listed.config.missing_address {
+        return Err(reason.clone());
+    }
     let level = start_log(args, env, &listed.config)?;
 
     let runtime = tokio::runtime::Builder::new_multi_thread()

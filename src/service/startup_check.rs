@@ -107,7 +107,10 @@ pub(crate) fn check_startup(config: &Config, env: &Env) -> StartupReport {
         report.record(config.cdr.check_file());
     }
 
-    report.errors.extend(address_errors(config));
+    match &config.missing_address {
+        Some(reason) => report.errors.push(reason.clone()),
+        None => report.errors.extend(address_errors(config)),
+    }
     report.warnings.extend(file_warnings(config));
 
     report

@@ -7,10 +7,8 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use ipnet::IpNet;
-use nix::sys::socket::SockaddrStorage;
-
 use crate::config::VirtualIp;
+use crate::config::host_addresses::{Assigned, assigned_addresses};
 
 const CAP_NET_ADMIN: u32 = 12;
 const CAP_NET_RAW: u32 = 13;
@@ -23,25 +21,10 @@ pub(crate) struct Interface {
     pub(crate) vrrp_address: IpAddr,
 }
 
-/// An address of this host.
-struct Assigned {
-    interface: String,
-    network: IpNet,
-}
-
 impl Interface {
     /// Returns the configured interface, or else the one on the network of the virtual IP.
     pub(crate) fn find(virtual_ip: &VirtualIp) -> Result<Self, String> {
-        let entries = nix::ifaddrs::getifaddrs()
-            .map_err(|error| format!("cannot list the network interfaces: {error}"))?;
-        let assigned = entries.filter_map(|entry| {
-            let network = IpNet::with_netmask(ip_of(entry.address?)?, ip_of(entry.netmask?)?);
-            Some(Assigned {
-                interface: entry.interface_name,
-                network: network.ok()?,
-            })
-        });
-        Self::select(virtual_ip, &Vec::from_iter(assigned))
+        Self::select(virtual_ip, &assigned_addresses()?)
     }
 
     fn select(virtual_ip: &VirtualIp, assigned: &[Assigned]) -> Result<Self, String> {
@@ -92,11 +75,6 @@ impl Interface {
         let (_, counters) = rows.find(|(name, _)| name.trim() == self.name)?;
         counters.split_whitespace().nth(1)?.parse().ok()
     }
-}
-
-fn ip_of(address: SockaddrStorage) -> Option<IpAddr> {
-    let ipv4 = address.as_sockaddr_in().map(|address| address.ip().into());
-    ipv4.or_else(|| Some(address.as_sockaddr_in6()?.ip().into()))
 }
 
 /// Checks that this process may change addresses and send VRRP.

@@ -16,8 +16,9 @@ declare_keys! {
     const LOOPBACK: Key<Boolean> =
         Key::boolean("loopback", false).listed_as_written().example("true");
 
-    /// The HTTP address, as IP:PORT. An address other than loopback needs `token_file` and uses
-    /// TLS. Default: "127.0.0.1:8060".
+    /// The HTTP address, as IP:PORT, or as `self:PORT` for the IP address in `[cluster] listen`.
+    /// An address other than loopback needs `token_file` and uses TLS.
+    /// Default: "127.0.0.1:8060".
     const LISTEN: Key<Text> = Key::text("listen", None)
         .variable("CALLRING_ADMIN_LISTEN")
         .flag("--admin-listen")

@@ -5,8 +5,9 @@ use callring_runtime::config_reader::keys::{Custom, Key, Text, declare_keys};
 declare_keys! {
     pub(in crate::config) table "api" with listed_as_written();
 
-    /// The HTTP address, as IP:PORT. An address other than loopback needs `token_file` and uses
-    /// TLS. Default: none, which disables the API.
+    /// The HTTP address, as IP:PORT, or as `self:PORT` for the IP address in `[cluster] listen`.
+    /// An address other than loopback needs `token_file` and uses TLS.
+    /// Default: none, which disables the API.
     const LISTEN: Key<Text> = Key::text("listen", None).example(r#""10.0.0.1:8443""#);
 
     /// The server certificate and its private key, as PEM files. Default: plain HTTP on loopback,

@@ -11,7 +11,9 @@ declare_keys! {
 
     /// The UDP address for traffic between nodes, as IP or IP:PORT. Set it if the first SIP
     /// listener is on a shared or a public address. Default: the IP address of the first SIP
-    /// listener that is not on the address of `[virtual_ip]`, port 7060.
+    /// listener that is not on the address of `[virtual_ip]`, port 7060. If there is none, or it
+    /// is a wildcard or `self`: the seed that is an address of this host, or else this
+    /// host's address on the network of a seed. Only seeds that are IP addresses count.
     const LISTEN: Key<Text> = Key::text("listen", None)
         .variable("CALLRING_CLUSTER_LISTEN")
         .flag("--cluster-listen")

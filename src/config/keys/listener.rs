@@ -16,7 +16,8 @@ declare_keys! {
     /// as in `wss://10.0.0.1:443/sip`. The machine need not have the address yet: for a virtual IP
     /// (VIP) that another node holds, the node logs a warning and serves the address when it
     /// arrives. `0.0.0.0` and `[::]` listen on all addresses, and a response is sent from the
-    /// address that received the request. Required.
+    /// address that received the request. `self`, as in `udp://self:5060`, stands for the IP
+    /// address in `[cluster] listen`, which each node finds by itself. Required.
     const LISTEN: Key<Text> = Key::text("listen", None).example(r#""udp://10.0.0.1:5060""#);
 
     /// The HOST or HOST:PORT that the node puts in Contact and Via. Required if `listen` is

@@ -12,7 +12,8 @@ declare_keys! {
     pub(in crate::config) table "node";
 
     /// The node's name. It is one lower-case DNS label of at most 63 characters, and must be the
-    /// first DNS name in the node's certificate. Required in a cluster. Default: {default}.
+    /// first DNS name in the node's certificate. Default: the name of the only node whose
+    /// certificate and key are in `pki`, or else the host name; without `pki`, {default}.
     const NAME: Key<Text> = Key::text("name", Some("standalone"))
         .variable("CALLRING_NAME")
         .flag("--name")
