@@ -8,8 +8,9 @@ use clap::{CommandFactory as _, FromArgMatches as _};
 use super::{Cli, examples, help, output};
 use crate::service::Executable;
 
-/// The commands that start or operate the built-in applications.
-const BUILTIN_COMMANDS: [&str; 7] = [
+/// The commands that start or operate the built-in applications, or the units of the package.
+const BUILTIN_COMMANDS: [&str; 8] = [
+    "cluster",
     "dev",
     "demo",
     "rehearse",

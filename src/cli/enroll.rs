@@ -14,6 +14,8 @@ use callring_runtime::pki::{self, DEFAULT_DIR, PkiError};
 use super::table::{Table, age};
 use super::{Failure, Outcome, output};
 
+/// The default lifetime of a token.
+pub(super) const TOKEN_MINUTES: u32 = 60;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How many times a command polls the directory for a running issuer before it gives up.
 const ISSUER_POLLS_MAX: u32 = 25;
@@ -49,16 +51,23 @@ pub(super) struct TokenArgs {
     /// CA directory, created by `callring init`
     #[arg(long, default_value = DEFAULT_DIR)]
     dir: PathBuf,
+    #[command(flatten)]
+    terms: TokenTerms,
+}
+
+/// The flags that describe a new token.
+#[derive(Debug, clap::Args)]
+pub(super) struct TokenTerms {
     /// Number of nodes that may join with the token; 0 means unlimited
     #[arg(long, value_name = "N", default_value_t = 1)]
-    uses: u32,
+    pub(super) uses: u32,
     /// Lifetime of the token
-    #[arg(long, value_name = "N", default_value_t = 60)]
+    #[arg(long, value_name = "N", default_value_t = TOKEN_MINUTES)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
-    minutes: u32,
+    pub(super) minutes: u32,
     /// Address at which new nodes reach this node [default: its cluster address]
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
-    at: Option<String>,
+    pub(super) at: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
@@ -99,12 +108,7 @@ fn parse_address(text: &str) -> Result<String, &'static str> {
 }
 
 pub(super) fn init(InitArgs { cluster, name, dir }: &InitArgs) -> Outcome {
-    let now = SystemTime::now();
-    pki::check_name(dir, name)?;
-    pki::init(dir, cluster, now)?;
-    pki::issue(dir, name, &[], now)?;
-    // This makes the node that runs with `dir` the issuer.
-    tokens::open(dir)?;
+    create_issuer(dir, cluster, name, &[])?;
 
     let dir = dir.display();
     let program = output::program_name();
@@ -113,6 +117,17 @@ pub(super) fn init(InitArgs { cluster, name, dir }: &InitArgs) -> Outcome {
          start the node:   {program} node --name {name} --pki {dir} --sip udp://IP:5060\n\
          add another node: {program} token --dir {dir}"
     ))
+}
+
+/// Creates the CA, the cluster's keys and the certificate of the node `name` in `dir`.
+pub(super) fn create_issuer(dir: &Path, cluster: &str, name: &str, sans: &[String]) -> Outcome {
+    let now = SystemTime::now();
+    pki::check_name(dir, name)?;
+    pki::init(dir, cluster, now)?;
+    pki::issue(dir, name, sans, now)?;
+    // This makes the node that runs with `dir` the issuer.
+    tokens::open(dir)?;
+    Ok(())
 }
 
 /// Waits for a node to run with `dir` as the issuer, and returns its name and address.
@@ -131,6 +146,25 @@ fn await_issuer(dir: &Path) -> Result<(String, String), Failure> {
     )))
 }
 
+impl TokenTerms {
+    pub(super) fn lifetime(&self) -> Duration {
+        Duration::from_mins(self.minutes.into())
+    }
+
+    /// Creates a token for the issuer that runs with `dir`.
+    pub(super) fn issue(&self, dir: &Path) -> Result<Token, Failure> {
+        let (name, address) = await_issuer(dir)?;
+        let issuer = (name, self.at.clone().unwrap_or(address));
+        let uses = Some(self.uses).filter(|uses| *uses > 0);
+        Ok(Token::make(
+            dir,
+            issuer,
+            (uses, self.lifetime()),
+            SystemTime::now(),
+        )?)
+    }
+}
+
 pub(super) fn token(args: &TokenArgs) -> Outcome {
     let dir = &args.dir;
     let now = SystemTime::now();
@@ -143,18 +177,13 @@ pub(super) fn token(args: &TokenArgs) -> Outcome {
         return list(dir, now);
     }
 
-    let (name, address) = await_issuer(dir)?;
-    let issuer = (name, args.at.clone().unwrap_or(address));
-    let lifetime = Duration::from_mins(args.minutes.into());
-    let uses = Some(args.uses).filter(|uses| *uses > 0);
-    let token = Token::make(dir, issuer, (uses, lifetime), now)?;
-
+    let token = args.terms.issue(dir)?;
     let program = output::program_name();
     output::note(&format!(
         "token {} is valid for {}; keep it secret. On the new machine, run:\n  \
          CALLRING_TOKEN=TOKEN {program} node --name NAME --sip udp://IP:5060",
         token.id(),
-        age(lifetime.as_secs())
+        age(args.terms.lifetime().as_secs())
     ));
     output::result(&token.to_string())
 }

@@ -38,6 +38,27 @@ Examples:
   callring pki rotate locator                      # on the running node that has the CA
   callring pki rotate ca cluster --dir /etc/callring/pki";
 
+pub(super) const CLUSTER_CREATE: &str = "\
+Examples:
+  callring cluster create                          # with the seeds in /etc/callring/callring.toml
+  callring cluster create 10.0.0.1 10.0.0.2 10.0.0.3 --virtual-ip 10.0.0.10
+
+Run it as root, with the package installed. It creates the keys, runs the preflight checks, starts
+the services, and prints a token for `callring cluster join`. After a failure, run it again.";
+
+pub(super) const CLUSTER_JOIN: &str = "\
+Examples:
+  callring cluster join                            # prompts for the token
+  callring cluster join --overwrite                # also fetches the files again
+
+Run it as root, with the package installed. It reads the token from CALLRING_TOKEN or stdin. It
+fetches the keys, the configuration and the files in /etc/callring that the configuration names,
+runs the preflight checks, and starts the services. After a failure, run it again.";
+
+pub(super) const CLUSTER_TOKEN: &str = "\
+Example:
+  callring cluster token --uses 2                  # on the host that created the cluster";
+
 pub(super) const INIT: &str = "\
 Example:
   callring init --cluster lab --name sip-1";

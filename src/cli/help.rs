@@ -2,7 +2,7 @@
 
 /// The heading and the commands of each group. `docs/cli.md` has the same groups.
 const GROUPS: [(&str, &str); 6] = [
-    ("Run", "node vip dev config preflight init"),
+    ("Run", "node vip dev config preflight cluster init"),
     (
         "Inspect",
         "status members top peers duties registrations flows media ring",

@@ -11,6 +11,7 @@
 mod call;
 mod calls;
 mod capture;
+mod cluster;
 mod completions;
 mod conferences;
 mod config;
@@ -29,6 +30,7 @@ mod peers;
 mod pki;
 mod preflight;
 mod program;
+mod prompt;
 mod registrations;
 mod reload;
 mod resolve;
@@ -108,6 +110,9 @@ enum Command {
     /// Check ports, certificates, seeds and system limits for a node
     #[command(after_help = examples::PREFLIGHT)]
     Preflight(Box<preflight::PreflightArgs>),
+    /// Set up this host as the first node of a cluster, or join it to one
+    #[command(subcommand)]
+    Cluster(cluster::ClusterCommand),
     /// Create a cluster's CA, keys and first certificate for joining by token
     #[command(after_help = examples::INIT)]
     Init(enroll::InitArgs),
@@ -376,6 +381,7 @@ fn execute(executable: &Executable) -> ExitCode {
         Command::Trace(args) => trace::trace(&args, &env),
         Command::Capture(args) => capture::capture(&args, &env),
         Command::Why(args) => trace::why(&args, &env),
+        Command::Cluster(command) => cluster::run(&command, &env),
         Command::Init(args) => enroll::init(&args),
         Command::Token(args) => enroll::token(&args),
         Command::Hangup(args) => hangup::run(&args, &env),

@@ -28,7 +28,11 @@ pub(super) fn run(args: &PreflightArgs, env: &Env, embedded: Option<&Embedded>) 
     } else {
         output::result(&render(&findings))?;
     }
+    verdict(&findings)
+}
 
+/// Fails if a check has failed.
+pub(super) fn verdict(findings: &[Finding]) -> Outcome {
     let failed = findings
         .iter()
         .filter(|finding| finding.level == Level::Fail);
@@ -39,7 +43,7 @@ pub(super) fn run(args: &PreflightArgs, env: &Env, embedded: Option<&Embedded>) 
     }
 }
 
-fn render(findings: &[Finding]) -> String {
+pub(super) fn render(findings: &[Finding]) -> String {
     let mut text = String::new();
     for finding in findings {
         let level = finding.level.as_str();

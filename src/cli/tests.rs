@@ -28,6 +28,9 @@ const COMMANDS: &[(&str, &str)] = &[
         "admin-listen app cluster-advertise cluster-listen config log-format log-level \
              membership name open pki role seed shards sip token zone",
     ),
+    ("cluster create", "cluster name overwrite virtual-ip"),
+    ("cluster join", "name overwrite"),
+    ("cluster token", "at minutes uses"),
     ("init", "cluster dir name"),
     ("token", "at dir minutes uses"),
     ("pki rotate", "dir"),
