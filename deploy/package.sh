@@ -43,8 +43,8 @@ put 644 deploy/callring.toml usr/share/doc/callring/example.toml
 for part in filter.d jail.d; do
     put 644 deploy/fail2ban/$part/callring.conf usr/share/doc/callring/fail2ban/$part/callring.conf
 done
-for file in deploy/site/*; do
-    put 644 "$file" "usr/share/doc/callring/site/$(basename "$file")"
+for file in deploy/production/* deploy/site/* deploy/monitoring/*; do
+    put 644 "$file" "usr/share/doc/callring/${file#deploy/}"
 done
 put 644 deploy/pbx/callring.toml usr/share/doc/callring/pbx/callring.toml
 put 755 deploy/rolling-restart.sh usr/bin/callring-rolling-restart

@@ -35,6 +35,7 @@ inside test -s /etc/ssl/certs/ca-certificates.crt
 inside logrotate --debug /etc/logrotate.d/callring 2>/dev/null
 inside callring-rolling-restart --help >/dev/null
 inside test -f /usr/share/doc/callring/site/keepalived.conf
+inside callring config check --syntax-only /usr/share/doc/callring/production/callring.toml
 inside grep -q "^ExecStart=/usr/bin/callring vip " /lib/systemd/system/callring-vip.service
 inside callring config check /etc/callring/callring.toml
 # The one edit, and what systemd would run.

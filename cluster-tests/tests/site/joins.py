@@ -52,6 +52,8 @@ async def tokens(site):
     await is_refused(site, 6, good.replace(".n1@", ".n2@"), "is the token's issuer, so the token was not sent")
     await is_refused(site, 7, "join-" + "a" * 8 + good[13:], "is the token's issuer, so the token was not sent")
     assert "n2" in token(site, "list")
+    for file, address in ("pki/n1.pem", "10.9.0.1"), ("n2/n2.pem", "10.9.0.2"):
+        assert f"IP Address:{address}" in run(f"openssl x509 -in {file} -noout -ext subjectAltName")
     # The same command line serves again, also while the issuer is down.
     n1, n2, n3 = site.nodes[:3]
     n1.kill(), n3.kill()

@@ -1,7 +1,7 @@
 """A machine on which callring is installed with its systemd unit, as in docs/install.md.
 
-It has its own network stack, /etc, /var/lib, /var/log and /var/spool. Their contents, and the logs
-of its services, are in the directory of its name. systemctl.py stands in for systemd.
+It has its own host name, network stack, /etc, /var/lib, /var/log and /var/spool. Their contents,
+and the logs of its services, are in the directory of its name. systemctl.py stands in for systemd.
 """
 
 import asyncio
@@ -18,9 +18,11 @@ GATEWAY = "203.0.113.1"
 # An unprivileged user namespace has only the user 0. File permissions are then not tested.
 HAS_USERS = Path("/proc/self/uid_map").read_text().split()[2] != "1"
 USERS = {"root": 0, "callring": 990 * HAS_USERS, "rtpengine": 991 * HAS_USERS}
+USERS["prometheus"] = 992 * HAS_USERS
 INSTALLED = {
     "etc/systemd/system/callring.service": DEPLOY / "callring.service",
     "etc/systemd/system/callring-vip.service": DEPLOY / "callring-vip.service",
+    "etc/callring/callring.toml": DEPLOY / "debian/callring.toml",
     "etc/logrotate.d/callring": DEPLOY / "callring.logrotate",
     "etc/tmpfiles.d/callring.conf": DEPLOY / "callring.tmpfiles",
     "bin/callring-rolling-restart": DEPLOY / "rolling-restart.sh",
@@ -65,11 +67,13 @@ class Machine:
         mounts += [f"mount --bind {files}/etc /etc"]
         # A minimal system has no procps.
         mounts += ["[ ! -e /bin/kill ] || mount --bind /dev/null /bin/kill"]
-        script = "\n".join([*mounts, f"touch {files}/booted", "exec sleep infinity"])
-        init = spawn(name, "ip", "netns", "exec", name, "sh", "-ec", script)
+        script = "\n".join(
+            [*mounts, f"hostname {name}", f"touch {files}/booted", "exec sleep infinity"]
+        )
+        init = spawn(name, "ip", "netns", "exec", name, "unshare", "--uts", "sh", "-ec", script)
         await until(f"{name} has booted", (files / "booted").exists)
-        self.prefix = ["nsenter", f"--target={init.pid}", "--mount", "--net", "--wd", "env", "-i"]
-        self.prefix += ["PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"]
+        self.prefix = ["nsenter", f"--target={init.pid}", "--mount", "--net", "--uts", "--wd"]
+        self.prefix += ["env", "-i", "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"]
         self.prefix += [f"MACHINE_FILES={files}"]
         await self.run("install -d -m 750 -g callring /etc/callring/pki")
         await self.apply_tmpfiles()
@@ -84,7 +88,7 @@ class Machine:
 
     def write_files(self):
         os.umask(0o022)
-        for directory in *MOUNTS, "etc/callring", "etc/keepalived":
+        for directory in *MOUNTS, "etc/keepalived", "etc/rtpengine", "etc/prometheus":
             (self.files / directory).mkdir(parents=True)
         for path, source in INSTALLED.items():
             (self.files / path).parent.mkdir(parents=True, exist_ok=True)

@@ -20,7 +20,7 @@ def guide(heading, page="example-site.md"):
     text = (TOP / "docs" / page).read_text()
     section = re.search(rf"(?ms)^#+ (?:\d\. )?{heading}\n(.*?)(?=^#+ |\Z)", text)[1]
     blocks = re.findall(r"(?ms)^```sh\n(.*?)^```", section)
-    return [block.replace("/usr/share/doc/callring/site", str(DEPLOY / "site")) for block in blocks]
+    return [block.replace("/usr/share/doc/callring", str(DEPLOY)) for block in blocks]
 
 
 def issue_certificate():

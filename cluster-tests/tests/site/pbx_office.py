@@ -160,14 +160,14 @@ class PbxOffice:
         server = Asterisk(f"pbx{address[-1]}", DIALPLAN + dialplan, MODULES + MORE_MODULES, files)
         return await server.start(self.site, address, pjsip)
 
-    def configuration(self, _site, name, _role, address, seeds, _virtual) -> str:
+    def configuration(self, _site, name, _role, _address, seeds, _virtual) -> str:
         text = (DEPLOY / "pbx/callring.toml").read_text()
         text = re.sub(r"(?m)^seeds = .*", f"seeds = {[f'{seed}:7060' for seed in seeds]}", text)
         if self.layout.servers == 1:
             text = re.sub(r', "[^"]*10\.0\.0\.11"', "", text)
         if self.layout.trunk_through_callring:
             text = text.replace("[[route]]", trunk_recipe("toml") + "[[route]]", 1)
-        return localised(text, name, address)
+        return localised(text, name)
 
     def observe(self, what: str, observed, expected) -> None:
         """Records a difference and continues, so that one run shows all of them."""

@@ -55,16 +55,16 @@ VOICEMAIL = "[general]\npollmailboxes = yes\npollfreq = 1\n[office]\n" + "".join
 )
 
 
-def configuration(_site, name, _role, address, _seeds, _virtual):
-    return localised((DEPLOY / "pbx/callring.toml").read_text(), name, address)
+def configuration(_site, name, _role, _address, _seeds, _virtual):
+    return localised((DEPLOY / "pbx/callring.toml").read_text(), name)
 
 
-def localised(text, name="", address=""):
+def localised(text, name=""):
     """Replaces the manual's addresses and paths with those of the site and of this node."""
     for old, new in {
         **SERVERS,
-        '"sip-1"': f'"{name}"\nshards = 2',
-        'listen = "10.0.0.1': f'listen = "{address}',
+        # These nodes share one directory of keys, so none can derive its name.
+        "[cluster]\n": f'[node]\nname = "{name}"\nshards = 2\n[cluster]\n',
         "10.0.0.": "10.9.0.",
         "203.0.113.10": VIRTUAL,
         "/etc/callring/tls/fullchain": "sip",

@@ -27,6 +27,7 @@ import billing
 import call_queue
 import auto_relay
 import captures
+import cluster_commands
 import conferences
 import consultation
 import containers
@@ -60,6 +61,7 @@ import pbx_site
 import peer_profiles
 import places
 import planned_stops
+import production
 import prompts
 import readiness
 import recipes
@@ -127,6 +129,7 @@ SCENES.update(upgrades.SCENES)
 SCENES.update({**traces.SCENES, **joins.SCENES, **places.SCENES, **captures.SCENES})
 SCENES.update({**containers.SCENES, **deployment.SCENES, **example_site.SCENES, **billing.SCENES})
 SCENES.update({**failover_times.SCENES, **vip_service.SCENES})
+SCENES.update({**cluster_commands.SCENES, **production.SCENES})
 APART = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
 
 

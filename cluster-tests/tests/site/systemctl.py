@@ -1,8 +1,9 @@
 #!/usr/bin/python3
 """Stands in for systemctl on a test machine, which has no systemd.
 
-It runs the commands of the units in deploy/ with their user, capabilities, environment and
-writable directories. It does not restart a failed service, and applies no system call filter.
+It runs the commands of the units in deploy/, and of Debian's rtpengine and Prometheus, with their
+user, capabilities, environment and writable directories. It does not restart a failed service, and
+applies no system call filter.
 """
 
 import contextlib
@@ -24,7 +25,8 @@ START_TIMEOUT_S = 90
 
 def read_unit(service):
     unit = defaultdict(list)
-    for line in Path(f"/etc/systemd/system/{service}.service").read_text().splitlines():
+    files = (Path(f"/{top}/systemd/system/{service}.service") for top in ("etc", "lib"))
+    for line in next(filter(Path.exists, files)).read_text().splitlines():
         key, _, value = line.partition("=")
         unit[key].append(value)
     return unit
@@ -63,17 +65,20 @@ def run_in_unit(service, command, **environment):
     user = pwd.getpwnam((unit["User"] or ["root"])[0])
     writable = [f"/var/lib/{name}" for name in unit["StateDirectory"]]
     writable += [f"/var/log/{name}" for name in unit["LogsDirectory"]]
+    writable += [f"/run/{name}" for name in unit["RuntimeDirectory"]]
     for path in writable:
         os.makedirs(path, 0o750, exist_ok=True)
         os.chown(path, user.pw_uid, user.pw_gid)
     writable += filter(os.path.exists, (path.lstrip("-") for path in unit["ReadWritePaths"]))
     script = [f"mount --bind {path} {path}" for path in writable]
-    script += [f"mount -o remount,bind,ro {path}" for path in PROTECTED]
+    if unit["ProtectSystem"] == ["strict"]:
+        script += [f"mount -o remount,bind,ro {path}" for path in PROTECTED]
     ambient = capabilities(unit, "AmbientCapabilities")
     privileges = [f"--reuid={user.pw_uid}", f"--regid={user.pw_gid}", "--no-new-privs"]
     # An unprivileged user namespace has only the user 0, and does not allow setgroups(2).
     privileges += ["--clear-groups" if user.pw_uid else "--keep-groups"]
-    privileges += [f"--bounding-set={capabilities(unit, 'CapabilityBoundingSet')}"]
+    if unit["CapabilityBoundingSet"]:
+        privileges += [f"--bounding-set={capabilities(unit, 'CapabilityBoundingSet')}"]
     privileges += [f"--inh-caps={ambient}", f"--ambient-caps={ambient}"]
     environment.update(pair.replace("%S", "/var/lib").split("=") for pair in unit["Environment"])
     environment["LOGS_DIRECTORY"] = ":".join(f"/var/log/{name}" for name in unit["LogsDirectory"])
@@ -84,8 +89,12 @@ def run_in_unit(service, command, **environment):
 
 def start_unit(service):
     unit = read_unit(service)
-    if any(run_in_unit(service, command).wait() for command in unit["ExecStartPre"]):
+    # rtpengine's privileged command ("+") only sets up its kernel module.
+    checks = (command for command in unit["ExecStartPre"] if not command.startswith("+"))
+    if any(run_in_unit(service, command).wait() for command in checks):
         sys.exit("ExecStartPre failed")
+    if unit["Type"] != ["notify"]:
+        return run_in_unit(service, unit["ExecStart"][0].replace("$ARGS", ""))
     notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     path = f"/run/notify-{service}-{os.getpid()}"
     notify.bind(path)

@@ -1,4 +1,4 @@
-//! The files in `deploy/`, and the commands of the guide to the example site.
+//! The files in `deploy/`, and the commands of the guides that install them.
 
 scenarios! {
     "deploy-ca-certificates" => package_and_image_install_ca_certificates,
@@ -15,10 +15,13 @@ scenarios! {
 
         mod rtpengine {
             "deploy-recordings" => node_under_the_unit_spools_recordings_in_its_state_directory,
+            "deploy-engine-digits" => packaged_engine_with_the_shipped_file_delivers_digits,
         }
     }
 
     mod keepalived {
+        "deploy-cluster-commands" => create_and_join_overwrite_nothing_and_can_be_repeated,
+
         mod jq {
             "deploy-rolling-restart" => rolling_restart_script_keeps_calls_and_detects_failures,
         }
@@ -31,6 +34,10 @@ scenarios! {
     mod long {
         mod keepalived {
             "full-billing" => cdr_durations_are_accurate_across_node_failures,
+
+            mod prometheus {
+                "full-production" => production_guide_loses_no_call_when_each_host_fails,
+            }
         }
     }
 }
