@@ -173,7 +173,7 @@ fn check_resources(observed: &Observations<'_>, report: &mut Report) {
 fn check_media_engines(observed: &Observations<'_>, report: &mut Report) {
     let me = observed.me;
     let engines = observed.engines;
-    let verdict = match engines.iter().any(|engine| engine.up) {
+    let verdict = match engines.iter().any(|engine| engine.up && !engine.removed) {
         true => Verdict::Degraded,
         false => Verdict::Critical,
     };
@@ -186,10 +186,24 @@ fn check_media_engines(observed: &Observations<'_>, report: &mut Report) {
     }
 
     let live = || engines.iter().filter(|engine| engine.up);
-    let is_any_available = live().any(|engine| engine.capacity == Capacity::Available);
+    for engine in live() {
+        let Some(fault) = engine.dtmf_fault else {
+            continue;
+        };
+        // Only applications receive digits. A relayed call passes them on as RTP.
+        let verdict = match observed.apps {
+            [] => Verdict::Ok,
+            _ => Verdict::Degraded,
+        };
+        let text = format!("media engine {}: {}", engine.engine, fault.advice());
+        report.add(verdict, "engine_without_dtmf", &engine.engine, text);
+    }
+
+    let usable = || live().filter(|engine| !engine.removed);
+    let is_any_available = usable().any(|engine| engine.capacity == Capacity::Available);
     for EngineReport {
         engine, capacity, ..
-    } in live()
+    } in usable()
     {
         let (verdict, effect) = if !is_any_available {
             (Verdict::Critical, "new calls with media get 503")

@@ -533,8 +533,7 @@ impl FanOut {
     /// Returns the audio streams of all members, by call.
     pub(super) async fn streams(&self) -> BTreeMap<CallId, Vec<StreamRow>> {
         let mut by_call = BTreeMap::<_, Vec<_>>::new();
-        let has_media =
-            |streams: &Streams| streams.apps.apps().any(|app| app.config.settings.media);
+        let has_media = |streams: &Streams| !streams.engines().is_empty();
         if self.streams.as_deref().is_some_and(has_media) {
             let replies = self.query_all(MemberQuery::Streams).await;
             let replies = replies.select(content_of!(MemberReply::Streams));

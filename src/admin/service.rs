@@ -231,8 +231,9 @@ impl AdminHandler {
     #[must_use]
     pub(crate) fn watch_media(&self, engines: Engines, node: &Node) -> JoinSet<()> {
         let engines = self.fan_out.media.get_or_init(|| engines);
-        let mut tasks = engines.watch(node);
-        callring_media::inactivity::watch(engines, node, &mut tasks);
+        let mut tasks = JoinSet::new();
+        let add_tasks = callring_media::inactivity::watch;
+        tasks.spawn_boxed(engines.clone().watch(node.clone(), add_tasks));
         tasks.spawn_boxed(callring_media::admin::gossip(self.clone()));
         tasks
     }

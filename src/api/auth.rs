@@ -135,9 +135,14 @@ impl ApiClient {
             return Err(forbidden(reason));
         }
 
+        // A removed application starts no calls, but its workers and clients serve those it has.
+        let mut configured = apps.apps();
         Ok(match named {
-            Some(name) => apps.app(name).into_iter().cloned().collect(),
-            None => apps.apps().cloned().collect(),
+            Some(name) if right == Right::Call => {
+                Vec::from_iter(configured.find(|app| app.config.settings.name == name))
+            }
+            Some(name) => Vec::from_iter(apps.app(name)),
+            None => configured.collect(),
         })
     }
 

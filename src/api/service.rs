@@ -4,9 +4,11 @@
 //! A remote application receives the events of its calls at a URL, or through workers that connect
 //! to the `[api]` listener.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use callring_media::engine::EngineConfig;
 use callring_media::stream::Streams;
 use callring_runtime::http::server::access::Access;
 use callring_runtime::node::Node;
@@ -23,12 +25,14 @@ pub(crate) struct Remotes {
     access: Arc<Access>,
     /// The bound `[api]` socket, until [`Self::serve`] takes it.
     listener: Option<TcpListener>,
+    /// Set by [`Self::serve`].
+    streams: Option<Arc<Streams>>,
 }
 
 /// Allows TLS 1.2 if there is a TwiML application. Twilio's API accepts that version, and some
 /// applications written for it run on platforms that support no later version.
-fn with_tls12_for_twiml(access: Access, apps: &RemoteApps) -> Access {
-    match apps.apps().any(|app| app.twiml.is_some()) {
+fn with_tls12_for_twiml(access: Access, apps: &[RemoteConfig]) -> Access {
+    match apps.iter().any(|app| app.twiml.is_some()) {
         true => access.with_tls12(),
         false => access,
     }
@@ -50,9 +54,10 @@ impl Remotes {
 
         let apps = RemoteApps::of_node(configs, tasks)?;
         Ok(Self {
-            access: Arc::new(with_tls12_for_twiml(access()?, &apps)),
+            access: Arc::new(with_tls12_for_twiml(access()?, configs)),
             apps,
             listener,
+            streams: None,
         })
     }
 
@@ -60,6 +65,7 @@ impl Remotes {
     /// the process exits, because calls need their workers during the handover.
     pub(crate) fn serve(&mut self, node: &Node, streams: &Arc<Streams>) -> Option<String> {
         spawn(self.apps.clone().serve(node.clone()));
+        self.streams = Some(streams.clone());
 
         let listener = self.listener.take()?;
         let access = self.access.clone();
@@ -74,14 +80,38 @@ impl Remotes {
         Some(format!("{scheme}://{}", address.ok()?))
     }
 
-    /// Rereads the secrets, and returns a closure that applies them and `access`. Nothing changes
-    /// until it is called.
-    pub(crate) fn prepare_reload(&self, access: Access) -> Result<impl FnOnce(), String> {
-        let apply_secrets = self.apps.read_secrets()?;
+    fn streams(&self) -> &Streams {
+        let streams = self.streams.as_ref();
+        streams.expect("a node reloads only while it serves")
+    }
+
+    /// Reads the files of the applications, and returns a closure that installs the applications
+    /// and `access`. Nothing changes until it is called. See [`RemoteApps::prepare_reload`].
+    pub(crate) fn prepare_reload(
+        &self,
+        configs: &[RemoteConfig],
+        changed: &BTreeSet<&'static str>,
+        tasks: &Tasks,
+        access: Access,
+    ) -> Result<impl FnOnce(), String> {
+        let apply_apps = self.apps.prepare_reload(configs, changed, tasks)?;
+        let access = with_tls12_for_twiml(access, configs);
         Ok(move || {
-            self.access
-                .reload(&with_tls12_for_twiml(access, &self.apps));
-            apply_secrets();
+            self.access.reload(&access);
+            apply_apps();
+            self.streams().forget_prompts(changed);
         })
+    }
+
+    /// Opens the media engines that are new, and returns a closure that makes `configs` the
+    /// engines for new calls. Nothing changes until it is called.
+    pub(crate) async fn prepare_engines(
+        &self,
+        configs: &[EngineConfig],
+    ) -> Result<impl FnOnce(), String> {
+        let streams = self.streams();
+        let update = streams.engines().prepare(configs).await;
+        let update = update.map_err(|error| format!("cannot add a media engine: {error}"))?;
+        Ok(move || streams.set_engines(update))
     }
 }

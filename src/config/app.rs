@@ -21,9 +21,13 @@ use callring_runtime::pki::PkiError;
 use callring_runtime::service_errors::ServiceKind;
 use callring_webhooks::config::RemoteConfig;
 
+use super::app_validation::AppSource;
 use super::peer_credentials::PeerLogin;
 use super::periodic::TaskConfig;
 use crate::registrar::config::UsersFile;
+
+/// The maximum number of applications that reloads may have removed since the node has started.
+const REMOVED_APPS_MAX: usize = 256;
 
 /// An application that a configuration can name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,6 +71,17 @@ pub struct AppConfig {
     pub users: Option<UsersFile>,
     /// The webhooks for the phones of a PBX, if there are no `users`.
     pub(super) pbx_urls: RegistrarUrls,
+    pub(super) removed: Removed,
+    pub(super) source: Arc<AppSource>,
+}
+
+/// What reloads have removed. It gets no new calls, but stays until the node restarts, because
+/// running calls need it. They include those that the node may yet take over.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Removed {
+    remotes: Vec<RemoteConfig>,
+    /// Whether the node has had media engines.
+    has_engines: bool,
 }
 
 impl AppKind {
@@ -97,6 +112,34 @@ impl AppConfig {
                 .routes
                 .iter()
                 .any(|route| route.app.is_some_and(|name| kind.is_named(name)))
+    }
+
+    /// Keeps what must outlive a reload from the `running` configuration: the periodic tasks, and
+    /// what its calls need.
+    pub(super) fn inherit_from(&mut self, running: &Self) -> Result<(), String> {
+        let is_removed = |old: &&RemoteConfig| {
+            let mut remotes = self.remotes.iter();
+            remotes.all(|remote| remote.settings.name != old.settings.name)
+        };
+        let remotes = Vec::from_iter(running.all_remotes().filter(is_removed).cloned());
+        if remotes.len() > REMOVED_APPS_MAX {
+            return Err(format!(
+                "a node keeps at most {REMOVED_APPS_MAX} removed applications for their running \
+                 calls; restart it to apply this file"
+            ));
+        }
+
+        self.removed = Removed {
+            remotes,
+            has_engines: running.removed.has_engines || !running.media.is_empty(),
+        };
+        self.tasks.clone_from(&running.tasks);
+        Ok(())
+    }
+
+    /// Returns the remote applications, including the removed ones.
+    fn all_remotes(&self) -> impl Iterator<Item = &RemoteConfig> {
+        self.remotes.iter().chain(&self.removed.remotes)
     }
 
     /// Whether any route bridges its calls to targets.
@@ -177,7 +220,7 @@ impl AppConfig {
         let answer = Answer::new(options).with_peers(b2bua_plan.clone());
         let b2bua = B2bua::new(b2bua_plan);
         let relaying_b2bua = Relay(b2bua.clone());
-        let apps = if self.media.is_empty() {
+        let apps = if self.media.is_empty() && !self.removed.has_engines {
             self.apps_with(answer, b2bua, dial_plan)
         } else {
             let b2bua = AutoRelay::new(b2bua, self.direct_routes());
@@ -205,7 +248,7 @@ impl AppConfig {
             None if self.kind == AppKind::Answer => Apps::from(answer).with(b2bua),
             None => Apps::from(b2bua).with(answer),
         };
-        for config in self.remotes.iter().filter(|config| !is_default(config)) {
+        for config in self.all_remotes().filter(|config| !is_default(config)) {
             apps = apps.with(remote(config));
         }
         for task in &self.tasks {
@@ -222,11 +265,13 @@ impl AppConfig {
         self.serves(AppKind::B2bua) || checks_callers || has_routes || self.users.is_some()
     }
 
-    /// Returns the routes with `media = "direct"`, each by its name or else its number.
+    /// Returns the routes with `media = "direct"`, each by its name or else its number. Those are
+    /// all routes once the last engine has been removed.
     pub(super) fn direct_routes(&self) -> BTreeSet<String> {
+        let has_lost_engines = self.media.is_empty() && self.removed.has_engines;
         let routes = self.routing.routes.iter().enumerate();
         routes
-            .filter(|(_, route)| route.has_direct_media)
+            .filter(|(_, route)| route.has_direct_media || has_lost_engines)
             .map(|(position, route)| route.name_or_number(position))
             .collect()
     }

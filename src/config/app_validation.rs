@@ -4,29 +4,87 @@
 //! permitted callers depend on the listeners. Each table is therefore validated on its own first,
 //! and the references afterwards.
 
+use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use callring_apps::AnswerOptions;
 use callring_apps::b2bua::media_relay::Relay;
-use callring_runtime::config_reader::{Place, Problem, Validator, url};
+use callring_runtime::config_reader::{Place, Problem, Problems, Validator, url};
 use callring_runtime::node::SipListener;
 use callring_webhooks::config::NodeFeatures;
 
-use super::app::{AppConfig, AppKind};
+use super::app::{AppConfig, AppKind, Removed};
 use super::keys::{self, replication, sip};
 use super::raw::RawConfig;
 use super::raw_route::RawRoute;
 use super::routing::{self, RouteDefaults};
-use super::{farm, keywords, pbx_rules, peer, peer_credentials, periodic, route_options};
+use super::{Config, farm, keywords, pbx_rules, peer, peer_credentials, periodic, route_options};
 use crate::registrar::config::PeerUser;
 
+/// The settings from which an [`AppConfig`] was validated.
+pub(super) struct AppSource {
+    raw: RawConfig,
+    /// The address of the API listener, which takes precedence over the one in `raw`.
+    api: Option<String>,
+}
+
+impl fmt::Debug for AppSource {
+    /// Omits the settings, because some are secrets.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AppSource").finish_non_exhaustive()
+    }
+}
+
 pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListener]) -> AppConfig {
+    let source = AppSource {
+        raw: raw.clone(),
+        api: keys::api::LISTEN.value_if_given(raw),
+    };
+    validate_source(check, &Arc::new(source), sip)
+}
+
+/// Validates the rules of `reloaded` again, for the SIP and API listeners of the `running` node.
+/// Those stay until it restarts, and decide who can reach the rules.
+pub(super) fn validate_for_running_listeners(
+    reloaded: &Config,
+    running: &Config,
+) -> Result<AppConfig, Problems> {
+    let source = AppSource {
+        raw: RawConfig {
+            listeners: running.app.source.raw.listeners.clone(),
+            ..reloaded.app.source.raw.clone()
+        },
+        api: running.app.source.api.clone(),
+    };
+
+    let mut check = Validator {
+        problems: Vec::new(),
+        warnings: Vec::new(),
+    };
+    let mut app = validate_source(&mut check, &Arc::new(source), &running.sip);
+    if !check.problems.is_empty() {
+        return Err(Problems(check.problems));
+    }
+
+    for remote in &mut app.remotes {
+        remote.http = reloaded.http.clone();
+    }
+    Ok(app)
+}
+
+fn validate_source(
+    check: &mut Validator,
+    source: &Arc<AppSource>,
+    sip: &[SipListener],
+) -> AppConfig {
+    let raw = &source.raw;
     let peers = raw
         .peers
         .iter()
         .filter_map(|peer| keys::peer::NAME.given(peer));
     let node = NodeFeatures {
-        api: keys::api::LISTEN.given(raw).map(|listen| &*listen.value),
+        api: source.api.as_deref(),
         has_media: !raw.media.is_empty(),
         peers: &Vec::from_iter(peers.map(|name| &*name.value)),
     };
@@ -60,6 +118,7 @@ pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListene
         user: keys::peer::USER.given(peer),
         registered: keys::peer::REGISTERED.given(peer),
     });
+    let needs_digits = !remotes.is_empty();
     let mut app = AppConfig {
         kind,
         remotes,
@@ -69,13 +128,15 @@ pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListene
             .urls_without_users(check, routing::has_pbx(&routing)),
         routing,
         tasks: periodic::validate(check, &raw.tasks),
-        media: callring_media::engine::config::validate(check, &raw.media),
+        media: callring_media::engine::config::validate(check, &raw.media, needs_digits),
         session_expires: session_expires(check, raw),
         flow_wait: Duration::from_secs(sip::FLOW_WAIT_S.value(check, raw)),
         minority: replication::MINORITY.value(check, raw),
         quotas: super::limits::quotas(check, raw),
         logins: peer_credentials::validate_logins(&raw.peers, &mut check.problems),
         users: raw.registrar.validate(check, peer_users),
+        removed: Removed::default(),
+        source: source.clone(),
     };
 
     assign_relay_routes(check, &raw.routes, &mut app);

@@ -8,7 +8,8 @@ use std::collections::BTreeSet;
 use callring_proto::base::sort::DynSort as _;
 use callring_runtime::config_reader::keys::Reload;
 
-use super::{Config, ListedConfig, Problems, Setting, keys};
+use super::app_validation::validate_for_running_listeners;
+use super::{Config, ListedConfig, Place, Problem, Problems, Setting, keys};
 
 /// The result of comparing the two configurations.
 #[derive(Debug)]
@@ -21,6 +22,10 @@ pub(crate) struct ConfigDiff {
     pub(crate) changed: Vec<String>,
     /// The changed settings that need a restart.
     pub(crate) restart: Vec<String>,
+    /// Why the rules are invalid with the running listeners, if they wait for a restart.
+    pub(crate) conflict: Option<Problems>,
+    /// The remote applications that are new, or whose settings have changed.
+    pub(crate) changed_apps: BTreeSet<&'static str>,
 }
 
 /// Returns the sorted names of the settings. All keys of an array of tables share one name.
@@ -57,6 +62,43 @@ fn differences<'a>(running: &'a [Setting], reloaded: &'a [Setting]) -> Vec<&'a S
         .collect()
 }
 
+/// Returns the names of the remote applications that depend on any of the `changed` settings.
+fn affected_apps(
+    running: &Config,
+    config: &Config,
+    changed: &[&Setting],
+) -> BTreeSet<&'static str> {
+    let domains = |config: &Config| config.app.routing.domains.clone();
+    let is_affected = |name: &&str| {
+        changed.iter().any(|setting| {
+            let mut path = setting.table.split('.');
+            match path.next() {
+                Some("app") => path.next() == Some(name),
+                Some("media") => running.app.media.is_empty() != config.app.media.is_empty(),
+                Some("registrar") => domains(running) != domains(config),
+                _ => false,
+            }
+        })
+    };
+
+    let remotes = config.app.remotes.iter();
+    let names = remotes.map(|remote| remote.settings.name);
+    names.filter(is_affected).collect()
+}
+
+/// Returns whether `reloaded` still has each TLS listener of the `running` node.
+fn keeps_tls_listeners(running: &Config, reloaded: &Config) -> bool {
+    let listeners = running.sip.iter();
+    listeners
+        .filter(|listener| listener.transport.is_secure())
+        .all(|old| {
+            reloaded.sip.iter().any(|new| {
+                (new.transport, new.listen, &new.advertise)
+                    == (old.transport, old.listen, &old.advertise)
+            })
+        })
+}
+
 impl ConfigDiff {
     /// Compares the `running` configuration with the `reloaded` one. If the program embeds its own
     /// application, this builds it again, and fails if that does.
@@ -65,10 +107,30 @@ impl ConfigDiff {
         reloaded: ListedConfig,
     ) -> Result<Self, Problems> {
         let ListedConfig {
-            config: reloaded,
-            settings: reloaded_settings,
+            config: mut reloaded,
+            settings: mut reloaded_settings,
         } = reloaded;
+
+        let is_listener = |setting: &&Setting| {
+            setting.table == keys::LISTENER || (&*setting.table, &*setting.key) == ("api", "listen")
+        };
+        let written_changes = differences(&running.settings, &reloaded_settings);
+        let mut conflict = None;
+        if written_changes.iter().any(is_listener) {
+            match validate_for_running_listeners(&reloaded, &running.config) {
+                Ok(app) => reloaded.app = app,
+                Err(problems) => conflict = Some(problems),
+            }
+
+            // The effective value of `open` depends on the listeners.
+            let is_open = |setting: &&mut Setting| setting.table == "app" && setting.key == "open";
+            if let Some(open) = reloaded_settings.iter_mut().find(is_open) {
+                open.value = reloaded.app.routing.open.into();
+            }
+        }
         let differing = differences(&running.settings, &reloaded_settings);
+        let applies_rules = conflict.is_none();
+        let applies_certificates = keeps_tls_listeners(&running.config, &reloaded);
 
         let has_configured_apps = !running.config.is_embedded();
         let embedded = match running.config.embedded.as_ref().zip(reloaded.embedded) {
@@ -77,19 +139,13 @@ impl ConfigDiff {
         };
 
         let applies_embedded = embedded.is_some();
-        let applies_rules = differing
-            .iter()
-            .all(|setting| keys::reload(setting) != Reload::RestartWithRules);
-        let has_same_listeners = differing
-            .iter()
-            .all(|setting| setting.table != "sip.listener");
         let is_applied = |setting: &Setting| match keys::reload(setting) {
             _ if setting.program.is_some() => applies_embedded,
-            Reload::Restart | Reload::RestartWithRules => false,
+            Reload::Restart => false,
             Reload::Rule => applies_rules,
             Reload::Always => true,
             Reload::UnlessEmbedded => has_configured_apps,
-            Reload::UnlessListenersChange => has_same_listeners,
+            Reload::UnlessListenersChange => applies_certificates,
         };
 
         // The new configuration is the running one, with the settings that apply replaced.
@@ -105,16 +161,18 @@ impl ConfigDiff {
         if has_configured_apps {
             config.cdr = reloaded.cdr;
         }
-        if has_same_listeners {
+        if applies_certificates {
             config.certificates = reloaded.certificates;
             config.certificate_keys = reloaded.certificate_keys;
         }
         config.limits.connections = reloaded.limits.connections;
         config.limits.connections_per_source = reloaded.limits.connections_per_source;
         if applies_rules {
-            // A reload does not change the periodic tasks.
-            let tasks = std::mem::replace(&mut config.app, reloaded.app).tasks;
-            config.app.tasks = tasks;
+            config.app = reloaded.app;
+            if let Err(text) = config.app.inherit_from(&running.config.app) {
+                let place = Place::Missing("app");
+                return Err(Problems(vec![Problem { place, text }]));
+            }
         }
 
         // The list of settings is merged in the same way.
@@ -133,6 +191,8 @@ impl ConfigDiff {
             .into_iter()
             .partition(|setting| is_applied(setting));
         Ok(Self {
+            conflict,
+            changed_apps: affected_apps(&running.config, &config, &changed),
             config,
             settings,
             changed: names(&changed),
@@ -203,6 +263,61 @@ mod tests {
         assert_eq!(change.changed, ["[cdr] url"]);
     }
 
+    const MENU: &str = "[app.menu]\nurl = 'http://127.0.0.1:9/'\n";
+
+    #[test]
+    fn pending_listener_blocks_no_other_change() {
+        let more = format!(
+            "{MENU}[[media]]\nng = '192.0.2.5:2223'\n\
+             [registrar]\ndomains = ['example.com']\nurl = 'http://127.0.0.1:9/'\n[[peer]]"
+        );
+        let change = change(&[(":5060", ":5070"), ("old@", "new@"), ("[[peer]]", &more)]);
+        assert_eq!(change.restart, ["[[sip.listener]]"]);
+        for name in [
+            "[[media]]",
+            "[[route]]",
+            "[app.menu] url",
+            "[registrar] url",
+        ] {
+            assert!(change.changed.contains(&name.to_owned()), "{name}");
+        }
+        assert_eq!(change.config.sip[0].listen.port(), 5060);
+        assert_eq!(change.changed_apps, ["menu"].into());
+    }
+
+    /// Reloads `running` from a file with these further tables.
+    fn reload(running: ListedConfig, tables: &str) -> Result<ConfigDiff, Problems> {
+        ConfigDiff::between(&running, listed(tables))
+    }
+
+    fn listed(tables: &str) -> ListedConfig {
+        let text = format!("{RUNNING}{tables}");
+        Config::load_listed(Some(("f", &text)), &Env::default(), &Flags::default(), None).unwrap()
+    }
+
+    #[test]
+    fn only_the_edited_application_changes() {
+        let other = MENU.replace("menu", "menu2");
+        let edited = format!("{other}{MENU}timeout_ms = 9");
+        let change = reload(listed(&format!("{other}{MENU}")), &edited).unwrap();
+        assert_eq!(change.changed, ["[app.menu] timeout_ms"]);
+        assert_eq!(change.changed_apps, ["menu"].into());
+    }
+
+    #[test]
+    fn removed_applications_stay_for_their_calls_up_to_a_limit() {
+        let many = String::from_iter((0..256).map(|at| MENU.replace("menu", &format!("a{at}"))));
+        let ConfigDiff {
+            config, settings, ..
+        } = reload(listed(&many), MENU).unwrap();
+        let apps = config.apps().unwrap();
+        assert!(apps.named("a255").is_some() && apps.named("menu").is_some());
+        assert_eq!(config.shared_hash(), listed(MENU).config.shared_hash());
+
+        let refused = reload(ListedConfig { config, settings }, "").unwrap_err();
+        assert!(refused.to_string().contains("at most 256 removed"));
+    }
+
     /// Loopback-only listeners would allow all callers, but the node still listens on its public
     /// address.
     #[test]
@@ -212,5 +327,6 @@ mod tests {
         assert!(!change.config.app.routing.open && change.changed.is_empty());
         let waits = ["[[peer]]", "[[sip.listener]]", "[app] open"];
         assert_eq!(change.restart, waits);
+        assert!(change.conflict.is_some());
     }
 }

@@ -19,7 +19,7 @@ const EXPIRES_S_MAX: u64 = 86_400;
 const NO_USERS: &str = "no users are configured; set users = \"FILE\" or `url` in [registrar]";
 
 declare_keys! {
-    pub(crate) table "registrar" with reload(Reload::RestartWithRules), listed_as_written();
+    pub(crate) table "registrar" with reload(Reload::Rule), listed_as_written();
 
     /// The SIP domains of the users, which are also the digest realms. If the From header names
     /// none of them, the challenge uses the first. Required with `users` or `url`.

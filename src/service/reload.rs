@@ -7,6 +7,7 @@
 //! A reload reads and validates all files before it applies any, so that an invalid file leaves the
 //! running configuration in effect.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
@@ -57,6 +58,8 @@ struct Reloader {
     state: SharedReloadState,
     /// The configuration in effect. The lock is held for a whole reload, which serialises reloads.
     running: Mutex<ListedConfig>,
+    /// The users file in effect, unless it has no users.
+    filled_users_file: Mutex<Option<PathBuf>>,
 }
 
 /// Starts watching for reload triggers. Returns the admin handler with reloading enabled, and a
@@ -70,7 +73,10 @@ pub(super) fn start(
     admin_access: Access,
     hangup: Option<Signal>,
 ) -> (AdminHandler, AbortHandle) {
+    let users = running.config.app.users.as_ref();
+    let filled = users.filter(|file| file.read().is_ok_and(|users| users.count() > 0));
     let reloader = Arc::new(Reloader {
+        filled_users_file: Mutex::new(filled.and_then(|file| file.path.clone())),
         node: node.clone(),
         source,
         remotes,
@@ -115,14 +121,20 @@ impl Reloader {
             ));
         }
 
+        let mut new_warnings = loaded.config.warnings.clone();
+        new_warnings.retain(|warning| !running.config.warnings.contains(warning));
         let change =
             ConfigDiff::between(&running, loaded).map_err(|problems| problems.to_string())?;
         let ConfigDiff { config, .. } = &change;
         let apps = config.apps()?;
         let apply_cdrs = source.cdrs.prepare(&config.cdr)?;
-        let reloaded = self.reload_files(config)?;
+        let preparing = self.remotes.prepare_engines(&config.app.media);
+        let apply_engines = self.runtime.block_on(preparing)?;
+        let reloaded = self.reload_files(config, &change.changed_apps)?;
 
-        // The files have been accepted and applied, so the settings follow.
+        // The files have been accepted and applied, so the settings follow. The shards come after
+        // the engines and the delivery of events, which their first new call may need.
+        apply_engines();
         apply_cdrs();
         let kinds = config.app.webhook_kinds();
         self.node.tasks().errors().set_webhook_kinds(kinds);
@@ -141,8 +153,15 @@ impl Reloader {
         let changed = change.changed.join(", ");
         let restart = change.restart.join(", ");
         info!(changed, "configuration reloaded");
-        for warning in config.override_warnings() {
+        for warning in config.override_warnings().iter().chain(&new_warnings) {
             warn!("{warning}");
+        }
+        if let Some(conflict) = &change.conflict {
+            warn!(
+                why = %conflict,
+                "the changes to routes, peers, applications, media engines and the registrar wait \
+                 for the restart, because they are invalid with the running listeners"
+            );
         }
         if !restart.is_empty() {
             warn!(
@@ -155,6 +174,7 @@ impl Reloader {
             config: change.config,
             settings: change.settings,
         };
+        running.config.warnings.extend(new_warnings);
         Ok(ReloadOutcome {
             changed: change.changed,
             restart: change.restart,
@@ -183,20 +203,24 @@ impl Reloader {
         locked(&self.state).passwords = hashes;
     }
 
-    /// Reloads certificates, users, secrets and tokens.
-    fn reload_files(&self, config: &Config) -> Result<ReloadOutcome, String> {
+    /// Reloads certificates, users, secrets and tokens, and installs the remote applications of
+    /// `config`. Those that are not in `changed_apps` keep their settings.
+    fn reload_files(
+        &self,
+        config: &Config,
+        changed_apps: &BTreeSet<&'static str>,
+    ) -> Result<ReloadOutcome, String> {
         let certificates = config.read_certificates().collect::<Result<Vec<_>, _>>()?;
 
-        let file = config
-            .app
-            .users
-            .as_ref()
-            .filter(|users| users.path.is_some());
+        // Without a path, the table has only the domains.
+        let file = config.app.users.as_ref();
+        let path = file.and_then(|file| file.path.clone());
         let users = file
             .map(UsersFile::read)
             .transpose()
             .map_err(|error| error.to_string())?;
-        if users.as_ref().is_some_and(|users| users.count() == 0) {
+        let user_count = path.as_ref().and(users.as_ref()).map(Users::count);
+        if user_count == Some(0) && path == *locked(&self.filled_users_file) {
             // The file is most likely being written.
             return Err("the users file contains no users".to_owned());
         }
@@ -210,7 +234,12 @@ impl Reloader {
             |reason| format!("{reason}; the previous tokens and secrets remain in effect");
         let apply_remotes = config
             .api_access()
-            .and_then(|access| self.remotes.prepare_reload(access))
+            .and_then(|access| {
+                let apps = &config.app.remotes;
+                let tasks = self.node.tasks();
+                self.remotes
+                    .prepare_reload(apps, changed_apps, tasks, access)
+            })
             .map_err(unchanged)?;
         let admin_access = admin_access::load(config, &self.source.env).map_err(unchanged)?;
         let http = config.http.load()?;
@@ -237,9 +266,10 @@ impl Reloader {
         let files = remote_files(config).map(|file| file.display().to_string());
         let reloaded = ReloadOutcome {
             files: files.collect(),
-            users: users.as_ref().map(Users::count),
+            users: user_count,
             ..ReloadOutcome::default()
         };
+        *locked(&self.filled_users_file) = path.filter(|_| user_count != Some(0));
         if let Some(users) = users {
             self.runtime.block_on(self.node.reload_users(users));
         }
@@ -256,7 +286,7 @@ impl Reloader {
             return;
         }
 
-        let result = self.reload_files(&running.config);
+        let result = self.reload_files(&running.config, &BTreeSet::new());
         admin.on_files_reloaded(result.is_err());
         match result {
             Ok(_) => info!("certificates, secrets and users reloaded"),

@@ -1,14 +1,13 @@
 //! HTTP tasks between a real node and a real server: methods, headers, the idempotency key, and the
 //! tasks of an ended call at a node that stops.
 
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::sync::mpsc::{Receiver, channel};
+use std::net::SocketAddr;
 
 use callring::tools::phone::AckRule;
 use callring::{App, Call, Event, Node, NodeConfig, Reply, Task};
 use tokio::runtime::Runtime;
 
+use crate::harness::http_server::server;
 use crate::harness::{TIMEOUT, invite, new_phone, wait_for};
 
 const TOKEN: &str = "Bearer 6f1d0c1e";
@@ -34,55 +33,6 @@ impl App for AtEnd {
             _ => {}
         }
     }
-}
-
-/// A received request, which awaits its response.
-struct Request {
-    head: Vec<String>,
-    body: String,
-    stream: TcpStream,
-}
-
-impl Request {
-    fn read(stream: TcpStream) -> Self {
-        let mut reader = BufReader::new(stream.try_clone().unwrap());
-        let lines = (&mut reader).lines().map(Result::unwrap);
-        let mut request = Self {
-            head: lines.take_while(|line| !line.is_empty()).collect(),
-            body: String::new(),
-            stream,
-        };
-
-        let length = request.values("content-length").pop();
-        let length = length.map_or(0, |length| length.parse().unwrap());
-        let mut body = reader.take(length);
-        body.read_to_string(&mut request.body).unwrap();
-        request
-    }
-
-    fn values(&self, name: &str) -> Vec<&str> {
-        let fields = self.head.iter().filter_map(|line| line.split_once(": "));
-        let named = fields.filter(|(other, _)| *other == name);
-        named.map(|(_, value)| value).collect()
-    }
-
-    fn respond(&self, status: &str, body: &str) {
-        let length = body.len();
-        let head = format!("HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: {length}");
-        write!(&self.stream, "{head}\r\n\r\n{body}").unwrap();
-    }
-}
-
-/// Starts a server, and returns its URL and its requests.
-fn server() -> (String, Receiver<Request>) {
-    let socket = TcpListener::bind("127.0.0.1:0").unwrap();
-    let url = format!("http://{}/", socket.local_addr().unwrap());
-    let (sender, requests) = channel();
-    std::thread::spawn(move || {
-        let mut streams = socket.incoming().map(Result::unwrap);
-        streams.try_for_each(|stream| sender.send(Request::read(stream)).ok())
-    });
-    (url, requests)
 }
 
 fn config(tasks: Vec<Task>) -> NodeConfig {

@@ -5,7 +5,8 @@ import signal
 from pathlib import Path
 
 from agent import Agent
-from hosts import FAR, HERE, until, written
+from hosts import FAR, HERE, PASSWORD, VIRTUAL, secret, spawn, until, written
+from studio import Engine, Puppet, Studio
 
 PEER = f'[[peer]]\nname = "pbx"\nsources = ["{HERE}"]\nmax_calls = 9\n'
 TRUNK = '[[peer]]\nname = "carrier"\nsources = ["10.9.0.7"]\naddress = ["10.9.0.7:5060"]\nregister = "sip:one@10.9.0.7"\n'
@@ -96,4 +97,106 @@ async def trunks(site):
     assert len(set(asked)) == 2
 
 
-SCENES = {f"reload-{one.__name__}": one for one in (rules, trunks)}
+def media_table(host, tcp_port=2224):
+    return f'[[media]]\nng = "{host}:2223"\nng_tcp = "{host}:{tcp_port}"\ndead_ms = 30000\n'
+
+
+async def reload_all(site, *edits):
+    for node in site.living():
+        changed, restart = await reload(node, *edits)
+        assert changed and not restart, (changed, restart)
+
+
+async def engines(site):
+    """A cluster gets its first application and engine, replaces the engine and loses both. Each call
+    keeps the path of its audio, also at the member that takes it over."""
+    app, studio = Puppet(), Studio(site)
+    first, second = (Engine(site, f"10.9.0.{number}") for number in (201, 202))
+    secret("secret", PASSWORD)
+    site.app, site.routes, site.tables = 'kind = "answer"', False, PEER + "# engines\n"
+    await site.cluster(["alice"])
+    menu = f'kind = "menu", menu = {{ secret_file = "secret", {app.table} }}'
+
+    async def bridged(user):
+        near, far = await studio.phone(hz=500), await studio.phone(hz=600)
+        app.orders[user] = [[{"dial": {"to": f"sip:far@{far.place}", "as": "callee", "join": "caller"}}]]
+        pair = await near.call(f"sip:{user}@{VIRTUAL}"), await far.call_for("far")
+        await talk(*pair)
+        return pair
+
+    async def talk(caller, callee):
+        await caller.gets(600)
+        await callee.gets(500)
+
+    async def shows(*states):
+        def is_shown(rows):
+            return [row["state"] for row in rows if not row["unreachable_from"]] == list(states)
+
+        await studio.shows(f"the engines are {states}", is_shown)
+
+    await reload_all(site, ('kind = "answer"', menu))
+    direct = await bridged("direct")
+    await reload_all(site, ("# engines\n", media_table(first.host)))
+    await shows("up")
+    old = await bridged("old")
+    await reload_all(site, (first.host, second.host))
+    await shows("removed", "up")
+    new = await bridged("new")
+
+    await reload_all(site, (media_table(second.host), ""), (menu, 'kind = "answer"'))
+    await shows("removed", "removed")
+    studio.kill(site.holder)
+    for pair, host in (direct, HERE), (old, first.host), (new, second.host):
+        await pair[0].does("INVITE")
+        await talk(*pair)
+        assert [call.engine()[0] for call in pair] == [host, host], pair[0].told
+    for user, (caller, _) in ("old", old), ("new", new):
+        await caller.press(5)
+        await app.has(user, "5")
+
+    for caller, callee in direct, old, new:
+        await caller.end()
+        await callee.hears("BYE")
+
+    async def has_no_engines():
+        return await site.living()[0].rows("media") == []
+
+    await until("the engines are not listed", has_no_engines)
+
+
+async def digits(site):
+    """The engine starts with the listeners of its packaged configuration, and is repaired in steps."""
+    host, table = "10.9.0.201", media_table("10.9.0.201")
+    site.has(host)
+    site.app, site.routes, site.tables = f'kind = "menu", menu = {{ {Puppet().table} }}', False, table
+
+    def start_engine(*options):
+        common = ["--config-file=none", "--foreground", "--log-stderr", "--table=-1", "--num-threads=2"]
+        return spawn(host, "rtpengine", *common, f"--interface={host}", f"--listen-ng={host}:2223", *options)
+
+    def restart_engine(previous, *options):
+        previous.kill()
+        previous.wait()
+        return start_engine(*options)
+
+    async def is_reported(cause):
+        status = await node.rows("status")
+        return status and status["verdict"] == "degraded" and cause in json.dumps(status) and cause in written("n1")
+
+    async def is_ok():
+        return (await node.rows("status") or {}).get("verdict") == "ok"
+
+    engine = start_engine(f"--listen-cli={host}:2224")
+    (node,) = await site.cluster(["alice"], ["member"], virtual=False)
+    await until("the command line is named", lambda: is_reported("the port of rtpengine's listen-cli"))
+    await reload(node, ("ng_tcp", "# ng_tcp"))
+    await until("the key is missed", lambda: is_reported("has no `ng_tcp`"))
+    await reload(node, ("# ng_tcp", "ng_tcp"), (":2224", ":2226"))
+    await until("the closed port is named", lambda: is_reported("cannot connect to `ng_tcp`"))
+    engine = restart_engine(engine, f"--listen-tcp-ng={host}:2226")
+    await until("the option is missed", lambda: is_reported("does not report DTMF"))
+    restart_engine(engine, f"--listen-tcp-ng={host}:2226", "--dtmf-log-ng-tcp")
+    await until("the status is ok", is_ok)
+
+
+SCENES = {f"reload-{one.__name__}": one for one in (rules, trunks, engines, digits)}

@@ -92,6 +92,8 @@ use crate::routing::Router;
 #[derive(Clone)]
 pub struct Remote {
     settings: Settings,
+    /// `settings` with the opposite `media`. See [`Self::settings_for`].
+    opposite_settings: Settings,
     cuts_prompts: bool,
     connects_first: bool,
     is_twiml: bool,
@@ -112,6 +114,10 @@ impl Remote {
     #[must_use]
     pub fn new(settings: Settings, router: Arc<dyn Router>) -> Self {
         Self {
+            opposite_settings: Settings {
+                media: !settings.media,
+                ..settings.clone()
+            },
             settings,
             cuts_prompts: false,
             connects_first: false,
@@ -173,6 +179,15 @@ impl Remote {
     #[must_use]
     pub fn refer_from(self, refer_from: Vec<String>) -> Self {
         Self { refer_from, ..self }
+    }
+
+    /// Returns the settings of a call. It keeps the path of its audio if this node has gained its
+    /// first media engine or lost its last one since, or differs in that from the previous owner.
+    fn settings_for(&self, state: &State) -> &Settings {
+        match state.uses_engine() {
+            Some(uses_engine) if uses_engine != self.settings.media => &self.opposite_settings,
+            _ => &self.settings,
+        }
     }
 }
 
@@ -258,10 +273,11 @@ impl App for Remote {
         // The state is moved into the context, so the context gets a call handle with `()` as its
         // state.
         let stateless = &mut ();
+        let settings = self.settings_for(call.state);
         let mut context = EventContext {
             state: std::mem::take(call.state),
             now: ms(call.age()),
-            settings: &self.settings,
+            settings,
             cuts_prompts: self.cuts_prompts,
             connects_first: self.connects_first,
             is_twiml: self.is_twiml,

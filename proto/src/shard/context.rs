@@ -82,7 +82,6 @@ impl ShardContext {
             rng::fork(&mut rng),
         );
         cluster.report_discarded();
-        cluster.report_superseded(config.apps.any_lingers());
         cluster
             .connectivity_mut()
             .set_minority_policy(config.apps.minority_policy());
@@ -100,7 +99,7 @@ impl ShardContext {
             ids: Identifiers::new(config.sealer, node.me().node, rng),
             node,
             peers: PeerTable::new(config.apps.peers()),
-            auth: AuthState::new(&config.apps),
+            auth: AuthState::default(),
             apps: config.apps,
             policy,
             cluster,
@@ -115,10 +114,7 @@ impl ShardContext {
             input_wait: Duration::ZERO,
         };
 
-        if let Some(users) = cx.auth.users.clone() {
-            cx.set_users(users);
-        }
-        cx.update_missing_cdr_sink();
+        cx.on_new_apps();
         cx
     }
 
@@ -245,12 +241,19 @@ impl ShardContext {
         self.outbox.push(Output::Sip { flow, bytes });
     }
 
-    /// Installs a user table. With a registrar, its realms are the cluster's own domains.
+    /// Installs a user table.
     pub(crate) fn set_users(&mut self, users: Arc<Users>) {
-        if self.apps.registration_limits().is_some() {
-            self.peers.set_local_domains(users.domains());
-        }
         self.auth.users = Some(users);
+        self.update_local_domains();
+    }
+
+    /// With a registrar, the realms of the user table are the cluster's own domains.
+    fn update_local_domains(&mut self) {
+        let has_registrar = self.apps.registration_limits().is_some();
+        match self.auth.users.as_ref().filter(|_| has_registrar) {
+            Some(users) => self.peers.set_local_domains(users.domains()),
+            None => self.peers.set_local_domains(&[]),
+        }
     }
 
     /// Installs a new membership view. Returns the previous one.
@@ -271,6 +274,13 @@ impl ShardContext {
             .connectivity_mut()
             .set_minority_policy(apps.minority_policy());
         self.apps = apps;
+        self.on_new_apps();
+    }
+
+    fn on_new_apps(&mut self) {
+        self.cluster.report_superseded(self.apps.any_lingers());
+        self.auth.configure(&self.apps);
+        self.update_local_domains();
         self.update_missing_cdr_sink();
     }
 

@@ -47,7 +47,16 @@ fn check_differences(observed: &Observations<'_>, report: &mut Report) {
         return;
     };
 
-    let others = advertising.filter(|member| member.apps != me.apps);
+    // A member still advertises the applications that a reload has removed. With equal settings,
+    // only the versions of the common applications therefore count.
+    let others = advertising.filter(|member| {
+        let mut apps = member.apps.iter().flatten();
+        let has_other_version = apps.any(|(name, version)| {
+            let own = me.apps.as_ref().and_then(|own| own.get(name));
+            own.is_some_and(|own| own != version)
+        });
+        has_other_version || (member.apps != me.apps && member.config_hash != me.config_hash)
+    });
     let names = Vec::from_iter(others.map(|member| member.name.as_str())).join(", ");
     if !names.is_empty() {
         let text = format!(

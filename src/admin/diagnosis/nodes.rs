@@ -450,7 +450,7 @@ mod tests {
     #[test]
     fn pending_restart_is_advice_but_another_password_degrades() {
         assert_eq!(check(|_| {}), []);
-        let found = check(|node| node.restart_pending = vec!["[[media]]".into()]);
+        let found = check(|node| node.restart_pending = vec!["[[sip.listener]]".into()]);
         assert_eq!(found, [(Verdict::Ok, "restart_pending", "b".into())]);
         let found = check(|node| node.passwords = [("t".to_owned(), 2)].into());
         assert_eq!(found, [(Degraded, "password_differs", "t".into())]);

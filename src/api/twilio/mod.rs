@@ -494,7 +494,8 @@ async fn handle(
         .split_once('/')
         .unwrap_or((path.trim_end_matches(".json"), ""));
 
-    let found = api.apps.apps().find_map(|app| {
+    let apps = Vec::from_iter(api.apps.apps());
+    let found = apps.iter().find_map(|app| {
         let twiml = app.twiml.as_ref()?;
         (twiml.config.settings.account_sid == account_sid).then_some((app, twiml))
     });

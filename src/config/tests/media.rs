@@ -27,7 +27,7 @@ fn engines_are_named_by_their_host_names() {
 #[test]
 fn media_server_is_validated_and_part_of_shared_hash() {
     for (text, expected) in [
-        (MEDIA.replace("ng_tcp", "#"), "needs `ng` and `ng_tcp`"),
+        (MEDIA.replace("ng =", "#"), "needs `ng`"),
         (MEDIA.replace("2223", "0"), "a non-zero port"),
         (MEDIA.repeat(2), "another media server"),
         (

@@ -28,7 +28,7 @@ const GOSSIP_INTERVAL: Duration = Duration::from_secs(1);
 /// The response to `GET /v1/media`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MediaEnginesResponse {
-    /// The media servers, in configuration order.
+    /// The media servers, in the order in which they were configured.
     pub engines: Vec<MediaEngine>,
     /// Members that did not respond.
     pub unreachable: Vec<String>,
@@ -39,7 +39,8 @@ pub struct MediaEnginesResponse {
 pub struct MediaEngine {
     /// Its `ng` address.
     pub engine: String,
-    /// `up`, `draining`, `full`, or `dead` if it responds to no member.
+    /// `up`, `draining`, `full`, `dead` if it responds to no member, or `removed` if a reload has
+    /// removed it and it still has calls.
     pub state: String,
     /// Whether it is set to drain, even if it is dead.
     pub draining: bool,
@@ -116,19 +117,16 @@ async fn control_room<C: MediaCluster>(
     Ok(Json(serde_json::json!({"conference": name})))
 }
 
-/// Exchanges reports with the other members for as long as there are media servers.
+/// Exchanges reports with the other members whenever there are media servers.
 pub async fn gossip(cluster: impl MediaCluster) {
     for round in 0..usize::MAX {
         let has_engines = !cluster.merge(&[]).is_empty();
-        if !has_engines {
-            return;
-        }
-
         let view = cluster.view();
         let others: Vec<_> = view.live().filter(|member| member.id != view.me).collect();
-        if let Some(other) = round
-            .checked_rem(others.len())
-            .map(|index| others[index].id.node)
+        if has_engines
+            && let Some(other) = round
+                .checked_rem(others.len())
+                .map(|index| others[index].id.node)
             && let Some(remote) = cluster.exchange(other, GOSSIP_INTERVAL).await
         {
             cluster.merge(&remote);
@@ -162,6 +160,8 @@ pub async fn list(cluster: &impl MediaCluster) -> MediaEnginesResponse {
             "dead"
         } else if local.drain.draining || has(Capacity::Zero) {
             "draining"
+        } else if local.removed {
+            "removed"
         } else if has(Capacity::Full) {
             "full"
         } else {

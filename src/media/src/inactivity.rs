@@ -21,9 +21,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::address_change::{AddressWatch, PacketCounts, relearn_command};
+use crate::engine::Engine;
 use crate::engine::health::{CallRole, role_for};
 use crate::engine::statistics::endpoint_of;
-use crate::engine::{Engine, Engines};
 use crate::line::lines::inner_tag;
 use crate::prompt::player::play_silence;
 
@@ -315,11 +315,9 @@ fn follow_tracked_calls(engine: &Engine, calls: &mut BTreeMap<CallId, Scheduled>
     }
 }
 
-/// Adds the task of each engine to `tasks`.
-pub fn watch(engines: &Engines, node: &Node, tasks: &mut JoinSet<()>) {
-    for engine in engines.0.iter() {
-        tasks.spawn_boxed(monitor(engine.clone(), node.clone()));
-    }
+/// Adds the task of an engine to `tasks`.
+pub fn watch(engine: &Arc<Engine>, node: &Node, tasks: &mut JoinSet<()>) {
+    tasks.spawn_boxed(monitor(engine.clone(), node.clone()));
 }
 
 /// Checks each of this member's calls on the engine when that is due, the longest overdue first.

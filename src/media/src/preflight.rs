@@ -1,25 +1,22 @@
 //! Checks that the media engines respond, and that they can serve a call.
 //!
 //! Each engine gets a test call without SIP, made with the code that real calls use. It bridges two
-//! lines, taps one if an application needs recordings, and sends a digit over RTP to see whether
-//! the engine reports it.
+//! lines, and taps one if an application needs recordings. Another session then sends a digit over
+//! RTP, to see whether the engine reports it.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use callring_apps::media_commands::{LineId, MediaProfile, RecordingActivity, SpooledRecording};
 use callring_runtime::util::Finding;
-use serde_json::json;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpStream, UdpSocket};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
+use crate::engine::dtmf_path::{self, Connection, Reports};
 use crate::engine::health::ping_once;
 use crate::engine::resolve::resolve;
 use crate::engine::sdp::{EndpointSdp, Law, event_payload_type, inner_sdp};
 use crate::engine::{
-    DISCARD_ADDR, Engine, EngineConfig, EngineSession, MediaError, bencode, ng, segment_path,
+    DISCARD_ADDR, DtmfFault, Engine, EngineConfig, EngineSession, MediaError, segment_path,
 };
 use crate::line::line_table::LineTable;
 use crate::line::lines::{Lines, ua_tag};
@@ -72,6 +69,12 @@ impl From<MediaError> for Problem {
     }
 }
 
+impl From<DtmfFault> for Problem {
+    fn from(fault: DtmfFault) -> Self {
+        Self::Warning(fault.advice())
+    }
+}
+
 fn warning(text: &(impl ToString + ?Sized)) -> Problem {
     Problem::Warning(text.to_string())
 }
@@ -86,28 +89,17 @@ async fn check_engine(config: &EngineConfig, records: bool) -> Result<(), Proble
         ));
     }
 
-    let Ok(Ok(mut reports)) = timeout(TIMEOUT, TcpStream::connect(config.ng_tcp)).await else {
-        return Err(warning(
-            "cannot connect to ng_tcp, so no DTMF; start rtpengine with --listen-tcp-ng and \
-             --dtmf-log-ng-tcp",
-        ));
-    };
-
     let engine = Engine::open(&config, "preflight").await;
     let engine = Arc::new(engine.map_err(|error| warning(&error))?);
     tokio::select! {
         () = engine.ng.listen() => {}
-        result = test_call(&engine, &mut reports, records) => result?,
+        result = test_call(&engine, records) => result?,
     }
     Ok(())
 }
 
 /// Sets up a call with the commands that applications use, and deletes it whatever the result.
-async fn test_call(
-    engine: &Arc<Engine>,
-    reports: &mut TcpStream,
-    records: bool,
-) -> Result<(), Problem> {
+async fn test_call(engine: &Arc<Engine>, records: bool) -> Result<(), Problem> {
     let mut lines = Lines {
         session: EngineSession::for_test_call(engine),
         table: &mut LineTable::default(),
@@ -118,7 +110,7 @@ async fn test_call(
         if records {
             check_recording(&mut lines).await?;
         }
-        check_dtmf(&lines.session, reports).await
+        Ok(())
     };
 
     let result = timeout(CALL_TIMEOUT, call).await;
@@ -127,6 +119,7 @@ async fn test_call(
     let timed_out = "it responds to pings, but not to the commands of a test call";
     result.unwrap_or_else(|_| Err(Problem::Failure(timed_out.into())))?;
 
+    check_dtmf(engine).await?;
     if segment_path::drops_fragments(engine).await {
         return Err(warning(segment_path::FRAGMENTS_DROPPED));
     }
@@ -174,72 +167,17 @@ async fn check_recording(lines: &mut Lines<'_>) -> Result<(), Problem> {
     tapped.map_err(|error| warning(&format!("calls cannot be recorded: {error}")))
 }
 
-/// Sends a digit as the caller, and waits for the engine's report.
-async fn check_dtmf(session: &EngineSession<'_>, reports: &mut TcpStream) -> Result<(), Problem> {
-    let to = session.local_address(&ua_tag(CALLER)).await?;
-    let socket = ng::socket(to).await.map_err(|error| warning(&error))?;
+/// Checks that the engine's digits reach this node.
+async fn check_dtmf(engine: &Engine) -> Result<(), Problem> {
+    let mut connection = Connection::open(&engine.resolved_config()).await?;
+    connection.check_protocol(engine).await?;
 
-    let is_reported = tokio::select! {
-        () = send_digits(&socket, to) => false,
-        is_reported = read_report(session, reports) => is_reported,
-    };
-
-    let stream = session.query_stream(&ua_tag(CALLER)).await?;
-    let received_packets = stream["stats"]["packets"].as_u64().unwrap_or(0);
-    if !is_reported && received_packets == 0 {
-        return Err(warning(&format!(
+    match dtmf_path::test_reports(engine, &mut connection).await? {
+        Reports::Arrive => Ok(()),
+        Reports::Missing => Err(DtmfFault::NotReported.into()),
+        Reports::NotTested(to) => Err(warning(&format!(
             "RTP from this node does not reach {to}, so DTMF reports are not checked and the \
              `dtmf` command has no effect"
-        )));
+        ))),
     }
-    if !is_reported {
-        return Err(warning(
-            "it does not report DTMF, so applications get no digits; start rtpengine with \
-             --dtmf-log-ng-tcp",
-        ));
-    }
-    Ok(())
-}
-
-/// Sends audio and the end of digit 5 in turn, for two seconds.
-async fn send_digits(socket: &UdpSocket, to: SocketAddr) {
-    for sequence in 0..100_u16 {
-        let (payload_type, payload) = match sequence % 2 {
-            0 => (Law::Pcmu as u8, &[0xff; 160][..]),
-            // RFC 4733 2.3: event 5, the end bit with volume 10, and a duration of 800 samples.
-            _ => (EVENTS, &[5, 0x8a, 3, 32][..]),
-        };
-
-        // An RTP header of version 2, whose SSRC is any four bytes (RFC 3550 5.1).
-        let header = [[0x80, payload_type], sequence.to_be_bytes()].concat();
-        let timestamp = (u32::from(sequence) * 800 + 800).to_be_bytes();
-        let packet = [&header, &timestamp[..], b"ssrc", payload].concat();
-
-        let _ = socket.send_to(&packet, to).await; // A send error is treated as packet loss.
-        sleep(Duration::from_millis(20)).await;
-    }
-}
-
-/// Returns true when the engine reports a digit of this call, and false if the connection ends.
-async fn read_report(session: &EngineSession<'_>, reports: &mut TcpStream) -> bool {
-    let engine = session.engine;
-    let mut buffer = Vec::new();
-    let ping = bencode::write(&engine.ng.new_cookie(), &json!({"command": "ping"}));
-    let _ = reports.write_all(&ping).await; // The read fails too.
-
-    while reports
-        .read_buf(&mut buffer)
-        .await
-        .is_ok_and(|read| read > 0)
-    {
-        let mut rest = &buffer[..];
-        while let Some((_, message, after)) = bencode::read(rest) {
-            if engine.parse_call_key(&message["data"]["callid"]) == Some(session.key) {
-                return true;
-            }
-            rest = after;
-        }
-        buffer.drain(..buffer.len() - rest.len());
-    }
-    false
 }

@@ -4,17 +4,16 @@
 //! Any message may be lost: events are retried, and each member re-advertises its workers and
 //! watchers periodically. Gossip is not used because it would take seconds to report a lost worker.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use callring_proto::base::ids::NodeId;
 use callring_proto::cluster::view::View;
 use callring_runtime::node::Node;
-use callring_runtime::util::{JoinSetExt as _, spawn};
+use callring_runtime::util::spawn;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, SetOnce, mpsc};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::RemoteApp;
@@ -23,6 +22,7 @@ use crate::health::AttemptOutcome;
 use crate::locked;
 use crate::member_paths::MemberPaths;
 use crate::pool::{EventKey, WorkerCapacity, WorkerCriteria, WorkerJob};
+use crate::twiml::indexers::Indexers;
 
 /// The prefix of every batch. An incompatible format needs a new number, but variants may be
 /// appended.
@@ -74,7 +74,7 @@ pub(crate) struct ClusterSync {
     node: SetOnce<Node>,
     paths: Arc<MemberPaths>,
     outboxes: Mutex<HashMap<NodeId, mpsc::Sender<Vec<u8>>>>,
-    /// Notified when a local worker or watcher connects or disconnects.
+    /// Notified when a local worker or watcher connects or disconnects, and at a reload.
     pub(crate) changed: Notify,
 }
 
@@ -176,33 +176,31 @@ impl RemoteApps {
         drop(sync.node.set(node)); // A repeated call keeps the first node.
         let node = self.started_node().await;
 
-        let archives = self
-            .apps()
-            .filter_map(|app| app.twiml.as_ref()?.storage.clone());
-        let archives = Vec::from_iter(archives);
-        let mut indexers = JoinSet::new();
-        for archive in &archives {
-            indexers.spawn_boxed(archive.clone().complete_index());
-        }
-
+        let mut indexers = Indexers::default();
         // An application without workers or watchers is advertised once more, to withdraw them.
-        let mut was_active = vec![false; self.apps.len()];
-        while !self.apps.is_empty() {
+        let mut active = BTreeSet::new();
+        loop {
+            let apps = self.all_apps();
+            if apps.is_empty() {
+                sync.changed.notified().await;
+                continue;
+            }
+
             let view = node.view();
             let live = view.live().map(|member| member.id.node);
             let others: Vec<NodeId> = live.filter(|member| *member != view.me.node).collect();
             locked(&sync.outboxes).retain(|member, _| others.contains(member));
-            for archive in &archives {
-                archive.on_view(&view);
-            }
+            indexers.update(&apps, &view);
 
-            for ((name, app), was_active) in self.apps.iter().zip(&mut was_active) {
+            for app in &apps {
+                let name = app.config.settings.name;
                 let capacities = app.pool.local_capacities();
                 let has_watchers = app.watchers.count() > 0;
                 let is_active = has_watchers || !capacities.is_empty();
-                if is_active || *was_active {
+                let was_active = active.remove(name);
+                if is_active || was_active {
                     let message = SyncMessage::Advertise {
-                        app: (*name).into(),
+                        app: name.into(),
                         capacities,
                         has_watchers,
                     };
@@ -210,7 +208,7 @@ impl RemoteApps {
                         sync.send(*member, &message);
                     }
                 }
-                *was_active = is_active;
+                active.extend(is_active.then_some(name));
 
                 expire_advertisements(app);
                 if app.transcriptions.has_late_utterance() {
@@ -303,7 +301,7 @@ impl RemoteApps {
             } else {
                 Duration::ZERO
             };
-            let pool = &self.app(&app)?.pool;
+            let pool = self.app(&app)?.pool.clone();
             let lease = timeout(slot_wait, pool.lease(criteria))
                 .await
                 .ok()

@@ -33,7 +33,7 @@ pub(crate) struct ConcurrencyLimit {
     /// Permits for requests in flight.
     pub(crate) permits: Semaphore,
     max_in_flight: usize,
-    state: Mutex<LimitState>,
+    state: Arc<Mutex<LimitState>>,
 }
 
 /// The current delivery run of a call.
@@ -105,8 +105,14 @@ impl ConcurrencyLimit {
         Self {
             permits: Semaphore::new(max_in_flight),
             max_in_flight,
-            state: Mutex::default(),
+            state: Arc::default(),
         }
+    }
+
+    /// Adopts the runs of the limit that this one replaces, so that a call's next run still cancels
+    /// its previous one.
+    pub(crate) fn share_runs(&mut self, previous: &Self) {
+        self.state = previous.state.clone();
     }
 
     /// Admits a run for `call`. `is_new` means that the application has not seen this call yet.

@@ -21,7 +21,7 @@ const PIN_DIGITS_MAX: usize = 32;
 const SPOKEN_PROMPT: &str = "say:Please enter the PIN, and then press the hash key.";
 
 declare_keys! {
-    pub(crate) table "app.NAME" with reload(Reload::RestartWithRules);
+    pub(crate) table "app.NAME" with reload(Reload::Rule);
 
     /// Without `url`, the application puts every call into a conference room. The keys are `name`,
     /// `muted`, `hold`, `coach`, `tone`, `music`, `start_on_entry`, `end_on_exit`, `max`, `record`,

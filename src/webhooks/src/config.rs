@@ -35,7 +35,7 @@ const NAME_BYTES_MAX: usize = 32;
 pub const BUILT_IN: [&str; 3] = ["answer", "b2bua", "relay"];
 
 declare_keys! {
-    pub(crate) table "app.NAME" with reload(Reload::RestartWithRules);
+    pub(crate) table "app.NAME" with reload(Reload::Rule);
 
     /// The webhook URL, or a list of up to 16 URLs that are tried in order. Default: none, so the
     /// application's workers must connect to `[api]`.

@@ -71,7 +71,7 @@ pub(crate) async fn deliver_event(
     let mut delivery: EventDelivery = postcard::from_bytes(&task.task.payload)?;
     drop(task);
 
-    let app = apps.app(&delivery.app).ok_or("no such application")?;
+    let app = &apps.app(&delivery.app).ok_or("no such application")?;
     // The event `over` is the CDR, which may have a destination of its own.
     let cdr_destination = if delivery.event == "over" {
         call_history::add_quality(&mut delivery.body, call, &app.quality);

@@ -31,6 +31,7 @@ pub mod member_paths;
 pub mod metrics;
 mod pool;
 mod recording_post;
+mod registry;
 mod signing;
 pub mod speech;
 mod stats;
@@ -41,7 +42,7 @@ mod webhook_client;
 pub mod worker;
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
@@ -71,7 +72,7 @@ pub use self::deliver::EXCHANGE_TARGET;
 use self::endpoints::Endpoints;
 use self::health::CircuitBreaker;
 use self::pool::WorkerPool;
-use self::signing::Secrets;
+use self::registry::Registry;
 pub use self::signing::auth_token_warning;
 use self::speech::recogniser::utterance_limit;
 use self::speech::transcription::TranscriptionQueue;
@@ -88,7 +89,7 @@ const RESPONSE_BYTES_MAX: usize = 48 * 1024;
 
 /// A node's webhook applications, and the delivery of events to them.
 pub struct RemoteApps {
-    apps: BTreeMap<&'static str, Arc<RemoteApp>>,
+    registry: Mutex<Registry>,
     /// The queues of messages about workers and watchers to the other members.
     cluster_sync: ClusterSync,
     /// The node-wide limit on delivery *runs*. A run is one execution of the task that delivers an
@@ -114,7 +115,8 @@ const UPSTREAM_LIMITS: BulkheadLimits = BulkheadLimits {
     ..BulkheadLimits::WEBHOOK_HOST
 };
 
-/// One webhook application, with its endpoints, workers and watchers.
+/// One webhook application, with its endpoints, workers and watchers. A reload that changes its
+/// settings creates another instance, with which it shares the fields that are in an [`Arc`].
 pub struct RemoteApp {
     /// Its `[app.NAME]` settings.
     pub config: RemoteConfig,
@@ -128,19 +130,19 @@ pub struct RemoteApp {
     /// The destination of CDRs. It is separate, so that an outage of the billing system causes no
     /// calls to be rejected.
     cdr: Option<Destination>,
-    pool: WorkerPool,
-    workers_health: Mutex<CircuitBreaker>,
-    pub(crate) watchers: Watchers,
+    pool: Arc<WorkerPool>,
+    workers_health: Arc<Mutex<CircuitBreaker>>,
+    pub(crate) watchers: Arc<Watchers>,
     /// What each other member has last advertised about this application.
-    advertisements: Mutex<Advertisements>,
-    delivery_counters: Mutex<DeliveryCounters>,
-    pins: PinTally,
+    advertisements: Arc<Mutex<Advertisements>>,
+    delivery_counters: Arc<Mutex<DeliveryCounters>>,
+    pins: Arc<PinTally>,
     /// Limits the utterances that are open at the recogniser.
     utterances: Bulkhead,
-    transcriptions: TranscriptionQueue,
+    transcriptions: Arc<TranscriptionQueue>,
     /// Limits the requests that the REST API has forwarded to `upstream_url`.
     pub upstream: Bulkhead,
-    pub stream_counters: Mutex<StreamCounters>,
+    pub stream_counters: Arc<Mutex<StreamCounters>>,
 }
 
 /// A destination for events: webhook URLs, or workers if there are none.
@@ -173,16 +175,16 @@ impl RemoteApp {
                 .as_ref()
                 .map(std::slice::from_ref)
                 .map(destination),
-            pool: WorkerPool::new(config.settings.name),
-            workers_health: Mutex::default(),
-            watchers: Watchers::default(),
-            advertisements: Mutex::default(),
-            delivery_counters: Mutex::default(),
-            pins: PinTally::default(),
+            pool: Arc::new(WorkerPool::new(config.settings.name)),
+            workers_health: Arc::default(),
+            watchers: Arc::default(),
+            advertisements: Arc::default(),
+            delivery_counters: Arc::default(),
+            pins: Arc::default(),
             utterances: utterance_limit(config.max_asked, &config.speech),
-            transcriptions: TranscriptionQueue::new(),
+            transcriptions: Arc::new(TranscriptionQueue::new()),
             upstream: Bulkhead::new(UPSTREAM_LIMITS),
-            stream_counters: Mutex::default(),
+            stream_counters: Arc::default(),
         })
     }
 
@@ -288,20 +290,16 @@ impl RemoteApps {
 
     /// Like [`RemoteApps::new`], with the service errors and HTTP settings of a node's `tasks`.
     pub fn of_node(configs: &[RemoteConfig], tasks: &Tasks) -> Result<Arc<Self>, String> {
-        let mut apps = BTreeMap::new();
-        for config in configs {
-            let app = RemoteApp::new(config, tasks)?;
-            apps.insert(config.settings.name, Arc::new(app));
-        }
-
-        Ok(Arc::new(Self {
-            apps,
+        let apps = Arc::new(Self {
+            registry: Mutex::default(),
             cluster_sync: ClusterSync::default(),
             capacity: Semaphore::new(RUNS_MAX),
             signals: ConcurrencyLimit::new(RUNS_MAX),
             callback_hosts: Bulkheads::new(BulkheadLimits::WEBHOOK_HOST),
             stream_capacity: OnceLock::new(),
-        }))
+        });
+        apps.prepare_reload(configs, &BTreeSet::new(), tasks)?();
+        Ok(apps)
     }
 
     /// Adds the tasks that the calls of webhook applications run to `tasks`.
@@ -345,18 +343,6 @@ impl RemoteApps {
         }
     }
 
-    /// Rereads all signing secrets. They take effect when the returned closure is called.
-    pub fn read_secrets(&self) -> Result<impl FnOnce(), String> {
-        let read = self.apps().map(|app| Secrets::read(&app.config));
-        let all = read.collect::<Result<Vec<_>, _>>()?;
-
-        Ok(move || {
-            for (app, secrets) in self.apps().zip(all) {
-                *locked(&app.outlet.secrets) = secrets;
-            }
-        })
-    }
-
     pub fn set_stream_capacity(&self, capacity: Weak<dyn StreamCapacity>) {
         self.stream_capacity.get_or_init(|| capacity);
     }
@@ -364,15 +350,5 @@ impl RemoteApps {
     /// Returns the node, once it has started.
     pub fn node(&self) -> Option<&Node> {
         self.cluster_sync.node()
-    }
-
-    pub fn apps(&self) -> impl Iterator<Item = &Arc<RemoteApp>> {
-        self.apps.values()
-    }
-
-    /// Returns the application with this name.
-    #[must_use]
-    pub fn app(&self, name: &str) -> Option<&Arc<RemoteApp>> {
-        self.apps.get(name)
     }
 }

@@ -18,7 +18,7 @@ const URLS_MAX: usize = 16;
 const QUIET_DEFAULT: Duration = Duration::from_secs(60);
 
 declare_keys! {
-    pub(crate) table "app.NAME" with reload(Reload::RestartWithRules);
+    pub(crate) table "app.NAME" with reload(Reload::Rule);
 
     /// The WebSocket URLs of bots that speak Twilio's Media Streams protocol, tried in order.
     /// Without `url`, the application connects every call to one. See docs/agents.md. Default:

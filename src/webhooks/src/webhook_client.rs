@@ -1,6 +1,6 @@
 //! The HTTP client of one application: its trusted CAs, its connections and its signing secrets.
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use callring_runtime::http::{Client, Content, HttpError, SharedHttpSettings, Url};
@@ -19,7 +19,7 @@ use crate::signing::Secrets;
 pub struct WebhookClient {
     /// The underlying client, for unsigned requests.
     pub client: Client,
-    pub(crate) secrets: Mutex<Secrets>,
+    pub(crate) secrets: Arc<Mutex<Secrets>>,
     /// The URLs in the application's settings.
     configured_urls: Vec<Url>,
     /// Limits the posts to `recordings`.
@@ -64,7 +64,7 @@ impl WebhookClient {
 
         Ok(Self {
             client: client.with_settings(settings),
-            secrets: Mutex::new(Secrets::read(config)?),
+            secrets: Arc::new(Mutex::new(Secrets::read(config)?)),
             configured_urls: configured_urls.cloned().collect(),
             uploads: Bulkhead::new(recording_post::LIMITS),
         })

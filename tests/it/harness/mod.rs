@@ -6,6 +6,7 @@
 pub(crate) mod demo;
 pub(crate) mod dns_server;
 pub(crate) mod examples;
+pub(crate) mod http_server;
 pub(crate) mod logging_node;
 pub(crate) mod site;
 

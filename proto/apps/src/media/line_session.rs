@@ -228,6 +228,11 @@ impl LineSession {
         self.actual.lines.is_empty() && self.running.is_none()
     }
 
+    /// Returns whether the call has ever started a step on an engine.
+    pub(crate) const fn has_begun(&self) -> bool {
+        !self.memo.is_empty() || self.running.is_some()
+    }
+
     /// Returns the number of the file that the engine is writing or finishing.
     pub(crate) fn recording_part(&self) -> Option<u32> {
         match &self.running {

@@ -276,6 +276,16 @@ impl State {
         }
     }
 
+    /// Returns whether the call's audio passes a media engine, or `None` if that is still open.
+    pub(super) fn uses_engine(&self) -> Option<bool> {
+        if self.engine.has_begun() {
+            return Some(true);
+        }
+
+        let has_direct_media = self.parties.iter().any(|party| party.codecs.is_some());
+        has_direct_media.then_some(false)
+    }
+
     /// Returns whether a recording has ended and is not uploaded yet.
     pub(super) fn is_uploading(&self) -> bool {
         self.uploads.len() > 0

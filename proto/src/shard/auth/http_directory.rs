@@ -164,10 +164,14 @@ pub(crate) enum LookupStatus {
 }
 
 impl Directory {
-    pub(crate) fn new(url: String) -> Self {
-        Self {
-            url,
-            ..Self::default()
+    /// Sets the URL of further lookups. Those that are pending keep their task numbers, so that a
+    /// late response cannot be taken for that of another user.
+    pub(super) fn set_url(&mut self, url: &str) {
+        if self.url != url {
+            url.clone_into(&mut self.url);
+            self.recent.clear();
+            self.older.clear();
+            self.failing = false;
         }
     }
 

@@ -28,6 +28,7 @@ const AUTH_HEADERS: [HeaderName; 4] = [
 ];
 
 /// The state that digest authentication uses.
+#[derive(Default)]
 pub(crate) struct AuthState {
     /// The user table. `None` disables authentication.
     pub(crate) users: Option<Arc<Users>>,
@@ -38,11 +39,17 @@ pub(crate) struct AuthState {
 }
 
 impl AuthState {
-    pub(crate) fn new(apps: &Apps) -> Self {
-        Self {
-            users: apps.initial_users(),
-            nonce_epoch: 0,
-            directory: apps.urls().users.clone().map(Directory::new),
+    /// Enables or disables authentication and the directory, as `apps` has them. An installed user
+    /// table is kept, because it may be newer than the one in `apps`.
+    pub(crate) fn configure(&mut self, apps: &Apps) {
+        let installed = self.users.take();
+        self.users = apps
+            .initial_users()
+            .map(|initial| installed.unwrap_or(initial));
+
+        match &apps.urls().users {
+            Some(url) => self.directory.get_or_insert_default().set_url(url),
+            None => self.directory = None,
         }
     }
 

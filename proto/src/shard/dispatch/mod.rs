@@ -242,8 +242,8 @@ impl Shard {
     }
 
     /// Replaces the applications. They must include every previous application name, and the same
-    /// periodic tasks and registrar. Existing calls are unaffected, because they refer to their
-    /// application and peers only by name.
+    /// periodic tasks. Existing calls are unaffected, because they refer to their application and
+    /// peers only by name. Bindings are kept, and so is a user table that is already installed.
     pub fn set_apps(&mut self, apps: Apps, now: Instant) {
         let before = TrunkAccount::all(&self.cx.apps);
         let after = TrunkAccount::all(&apps);

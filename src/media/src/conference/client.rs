@@ -190,7 +190,8 @@ pub(crate) async fn join(
     join: Join,
     current_seat: Option<StreamHandle>,
 ) -> Result<Placement, String> {
-    let found = streams.apps.app(&join.new.app).zip(streams.apps.node());
+    let app = streams.apps.app(&join.new.app);
+    let found = app.as_ref().zip(streams.apps.node());
     let (app, node) = found.ok_or("this node does not have the application")?;
     let mut error = "no member responds".to_owned();
     let began = Instant::now();

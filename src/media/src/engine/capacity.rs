@@ -42,7 +42,7 @@ pub(crate) fn mark_full(engine: &Engine, reason: &str) {
         let was_available = *capacity == Capacity::Available;
         if was_available {
             *capacity = Capacity::Full;
-            let address = engine.config.name();
+            let address = engine.config().name();
             tracing::warn!(
                 %address,
                 reason,
@@ -62,7 +62,7 @@ pub(crate) async fn probe_loop(engine: Arc<Engine>) {
         let found = probe(&engine).await;
         engine.capacity.send_replace(found);
         if found == Capacity::Available {
-            tracing::info!(address = %engine.config.name(), "media engine is no longer full");
+            tracing::info!(address = %engine.config().name(), "media engine is no longer full");
         }
 
         sleep(PROBE_INTERVAL).await;

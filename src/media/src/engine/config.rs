@@ -10,14 +10,17 @@ use callring_runtime::config_reader::keys::{
 use callring_runtime::config_reader::{Sourced, Validator};
 
 use super::EngineConfig;
+use super::list::ENGINES_MAX;
 
 declare_keys! {
-    pub table "media" with reload(Reload::RestartWithRules), listed_as_written();
+    pub table "media" with reload(Reload::Rule), listed_as_written();
 
     /// The HOST:PORT of rtpengine's `--listen-ng`, to which the node sends commands. Required.
     const NG: Key<Text> = Key::text("ng", None).shared().example(r#""10.0.0.5:2223""#);
 
-    /// The HOST:PORT of rtpengine's `--listen-tcp-ng`, from which the node receives DTMF. Required.
+    /// The HOST:PORT of rtpengine's `--listen-tcp-ng`, from which the node receives DTMF. The
+    /// engine also needs `--dtmf-log-ng-tcp`. This is not the port of `--listen-cli`. Default: none,
+    /// so applications get no digits from this engine.
     const NG_TCP: Key<Text> = Key::text("ng_tcp", None).example(r#""10.0.0.5:2224""#);
 
     /// The time in which the server must miss three pings to be declared down, in milliseconds
@@ -39,23 +42,36 @@ declare_keys! {
     const DSCP: Key<CodePoint> = Key::dscp("dscp").shared().example(r#""ef""#);
 }
 
-pub fn validate(check: &mut Validator, tables: &[Sourced<GivenValues>]) -> Vec<EngineConfig> {
+/// `needs_digits` is true if the node has an application that receives DTMF.
+pub fn validate(
+    check: &mut Validator,
+    tables: &[Sourced<GivenValues>],
+    needs_digits: bool,
+) -> Vec<EngineConfig> {
+    if let Some(excess) = tables.get(ENGINES_MAX) {
+        let text = format!("too many media servers; the limit is {ENGINES_MAX}");
+        check.error(excess, text);
+    }
+
     let mut engines: Vec<EngineConfig> = Vec::new();
     for table in tables {
-        let (Some(given), Some(tcp)) = (NG.given(table), NG_TCP.given(table)) else {
-            check.error(table, "a media server needs `ng` and `ng_tcp`");
+        let Some(given) = NG.given(table) else {
+            check.error(table, "a media server needs `ng`");
             continue;
         };
 
-        let (Some((ng, ng_host)), Some((ng_tcp, ng_tcp_host))) =
-            (server_address(check, given), server_address(check, tcp))
-        else {
+        let udp = server_address(check, given);
+        let tcp = match NG_TCP.given(table) {
+            Some(tcp) => server_address(check, tcp),
+            None => Some(((Ipv4Addr::UNSPECIFIED, 0).into(), None)),
+        };
+        let (Some((ng, ng_host)), Some((ng_tcp, ng_tcp_host))) = (udp, tcp) else {
             continue;
         };
 
         let is_duplicate = engines.iter().any(|other| {
-            (other.ng, &other.ng_host) == (ng, &ng_host)
-                || (other.ng_tcp, &other.ng_tcp_host) == (ng_tcp, &ng_tcp_host)
+            let is_same_tcp = (other.ng_tcp, &other.ng_tcp_host) == (ng_tcp, &ng_tcp_host);
+            (other.ng, &other.ng_host) == (ng, &ng_host) || (other.has_ng_tcp() && is_same_tcp)
         });
         if is_duplicate {
             check.error(
@@ -73,6 +89,7 @@ pub fn validate(check: &mut Validator, tables: &[Sourced<GivenValues>]) -> Vec<E
             sweep: Duration::from_secs(SWEEP_S.value(check, table)),
             recording_dir: RECORDING_DIR.path(table),
             dscp: DSCP.value(table),
+            needs_digits,
         });
     }
     engines

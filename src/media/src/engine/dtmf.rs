@@ -250,6 +250,7 @@ async fn read_events(mut stream: TcpStream, engine: &Arc<Engine>, node: &Node) -
             if !engine.connected.swap(true, Relaxed) {
                 // The engine may have restarted between two pings.
                 engine.connectivity_changed.notify_one();
+                engine.dtmf_path.check_again();
             }
 
             if let Some(call) = engine.parse_call_key(&message["data"]["callid"])

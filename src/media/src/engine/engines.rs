@@ -2,7 +2,7 @@
 //! call.
 //!
 //! An [`Engine`] has the connections to one engine, and the state that its background tasks share
-//! with the calls. [`Engines::watch`] starts those tasks.
+//! with the calls. The module `list` starts those tasks.
 //!
 //! Calls are placed by rendezvous hashing of the call key (callring's ID of a call) and the
 //! engine's ID. Members that agree on the state of the engines therefore select the same one,
@@ -19,21 +19,21 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use callring_proto::base::ids::CallId;
-use callring_runtime::node::Node;
 use callring_runtime::quality::QualityLedger;
-use callring_runtime::util::{Dscp, JoinSetExt as _, locked};
+use callring_runtime::util::{Dscp, locked};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::watch::Sender;
 use tokio::sync::{Notify, Semaphore};
-use tokio::task::JoinSet;
 
 use super::capacity::{self, Capacity};
-use super::dtmf::{self, DtmfBuffer};
+use super::dtmf::DtmfBuffer;
+use super::dtmf_path::{DtmfFault, DtmfPath};
 use super::feeds::Feeds;
+use super::list::{EngineList, Standing};
 use super::ng::NgClient;
-use super::segment_path::{self, SegmentPath};
-use super::{MediaError, hash, health, orphan_cleanup, resolve};
+use super::segment_path::SegmentPath;
+use super::{MediaError, hash, resolve};
 
 /// The maximum number of commands in flight to one engine. More would overflow its socket and drop
 /// pings too.
@@ -51,7 +51,7 @@ pub struct EngineConfig {
     /// The host name in `ng`, in lower case.
     pub ng_host: Option<String>,
     /// The TCP address on which the engine reports DTMF events. With `ng_tcp_host`, its IP address
-    /// is unspecified.
+    /// is unspecified. Its port is 0 if none is configured.
     pub ng_tcp: SocketAddr,
     /// The host name in `ng_tcp`, in lower case.
     pub ng_tcp_host: Option<String>,
@@ -63,9 +63,15 @@ pub struct EngineConfig {
     pub recording_dir: Option<PathBuf>,
     /// The code point of the media packets that the engine sends; `None` uses its `--tos`.
     pub dscp: Option<Dscp>,
+    /// Whether the node has an application that receives DTMF.
+    pub needs_digits: bool,
 }
 
 impl EngineConfig {
+    pub(crate) const fn has_ng_tcp(&self) -> bool {
+        self.ng_tcp.port() != 0
+    }
+
     /// Returns `ng` as configured. It identifies the engine, whatever a host name resolves to.
     #[must_use]
     pub fn name(&self) -> String {
@@ -109,13 +115,20 @@ pub struct EngineReport {
     pub keys: u64,
     /// The number of orphaned sessions that were deleted from it.
     pub swept: u64,
+    /// Whether a reload has removed it, so that it only serves its running calls.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub removed: bool,
+    /// Why no DTMF arrives from it. This is not sent to other members.
+    #[serde(skip)]
+    pub dtmf_fault: Option<DtmfFault>,
 }
 
 /// The client for one rtpengine instance.
 #[derive(Debug)]
 pub struct Engine {
-    /// Its host names are not resolved; see [`Engine::resolved_config`].
-    pub(crate) config: EngineConfig,
+    /// A reload replaces it, but keeps `ng`.
+    config: Mutex<Arc<EngineConfig>>,
+    pub(super) standing: Sender<Standing>,
     id: EngineId,
     /// Prefixed to the call key in the engine's call IDs, since other clusters may share the
     /// engine.
@@ -145,8 +158,9 @@ pub struct Engine {
     /// The calls of all members, from the engine's last listing.
     pub(crate) last_listed_calls: Mutex<HashSet<CallId>>,
     pub(crate) dtmf: DtmfBuffer,
+    pub(super) dtmf_path: DtmfPath,
     /// Receives the counters of the calls' endpoints.
-    pub(crate) quality: OnceLock<QualityLedger>,
+    pub(crate) quality: Arc<OnceLock<QualityLedger>>,
     /// A long prompt is sent in several segments. These tasks send the segments after the first.
     pub(crate) feeds: Feeds,
     /// The pacing and the size of the datagrams that carry prompt segments.
@@ -164,7 +178,8 @@ impl Engine {
         let current = resolved.as_ref().unwrap_or(config);
 
         Ok(Self {
-            config: config.clone(),
+            config: Mutex::new(Arc::new(config.clone())),
+            standing: Sender::new(Standing::Configured),
             id: (hash(&[config.name().as_bytes()]) >> 32) as EngineId,
             call_id_prefix: format!("{cluster}-"),
             ng: NgClient::open(current.ng).await?,
@@ -180,7 +195,8 @@ impl Engine {
             inactivity_checked_calls: Mutex::default(),
             last_listed_calls: Mutex::default(),
             dtmf: DtmfBuffer::default(),
-            quality: OnceLock::new(),
+            dtmf_path: DtmfPath::default(),
+            quality: Arc::default(),
             feeds: Feeds::default(),
             segment_path: SegmentPath::default(),
             deaths: AtomicU64::default(),
@@ -195,12 +211,24 @@ impl Engine {
         self.id
     }
 
+    /// Returns the configuration, whose host names are not resolved.
+    pub(crate) fn config(&self) -> Arc<EngineConfig> {
+        locked(&self.config).clone()
+    }
+
+    /// Installs the configuration of a reload, whose `ng_tcp` resolves to this address.
+    pub(super) fn set_config(&self, config: EngineConfig, ng_tcp: SocketAddr) {
+        *locked(&self.config) = Arc::new(config);
+        self.ng_tcp.send_replace(ng_tcp);
+        self.dtmf_path.check_again();
+    }
+
     /// Returns the configuration with the engine's current addresses.
     pub(crate) fn resolved_config(&self) -> EngineConfig {
         EngineConfig {
             ng: self.ng.address(),
             ng_tcp: *self.ng_tcp.borrow(),
-            ..self.config.clone()
+            ..EngineConfig::clone(&self.config())
         }
     }
 
@@ -214,6 +242,17 @@ impl Engine {
 
     pub(crate) fn is_up(&self) -> bool {
         *self.up.borrow()
+    }
+
+    pub(super) fn is_configured(&self) -> bool {
+        *self.standing.borrow() == Standing::Configured
+    }
+
+    /// Returns whether the engine is configured, or else still has calls of this cluster.
+    pub(super) fn is_in_use(&self) -> bool {
+        self.is_configured()
+            || !locked(&self.tracked_calls).is_empty()
+            || (self.is_up() && !locked(&self.last_listed_calls).is_empty())
     }
 
     pub(crate) fn accepts_calls(&self) -> bool {
@@ -292,7 +331,7 @@ impl Engine {
 
     fn report(&self) -> EngineReport {
         EngineReport {
-            engine: self.config.name(),
+            engine: self.config().name(),
             up: self.is_up(),
             connected: self.is_connected(),
             capacity: *self.capacity.borrow(),
@@ -302,21 +341,38 @@ impl Engine {
             refused: self.rejected.load(Relaxed),
             keys: self.dtmf.received.load(Relaxed),
             swept: self.swept.load(Relaxed),
+            removed: !self.is_configured(),
+            dtmf_fault: self.dtmf_path.fault(),
         }
     }
 }
 
-/// All configured media engines. Clones share the same state.
-#[derive(Clone, Debug, Default)]
-pub struct Engines(pub(crate) Arc<[Arc<Engine>]>);
+/// A node's media engines. Clones share the same state.
+#[derive(Clone, Debug)]
+pub struct Engines(pub(super) Arc<EngineList>);
 
 impl Engines {
+    /// Returns whether the node has had no engine since it started.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.iter().next().is_none()
+    }
+
+    /// Returns the configured engines, and the removed ones that may still have calls.
+    pub(crate) fn monitored(&self) -> impl Iterator<Item = &Arc<Engine>> {
+        let all = self.0.iter();
+        all.filter(|engine| *engine.standing.borrow() != Standing::Closed)
+    }
+
+    fn configured(&self) -> impl Iterator<Item = &Arc<Engine>> {
+        self.0.iter().filter(|engine| engine.is_configured())
+    }
+
     /// Returns the directory in which release 0.1 records conference rooms: the first
     /// `recording_dir` of any engine.
     pub(crate) fn recording_dir(&self) -> Option<PathBuf> {
-        self.0
-            .iter()
-            .find_map(|engine| engine.config.recording_dir.clone())
+        self.monitored()
+            .find_map(|engine| engine.config().recording_dir.clone())
     }
 
     /// Rejects media addresses that are an engine's control port. A caller could otherwise make an
@@ -342,53 +398,14 @@ impl Engines {
         }
     }
 
-    /// Opens the engines for a member of the named cluster. They count as up until found down.
-    ///
-    /// # Errors
-    /// If a socket cannot be opened.
-    pub async fn open(configs: &[EngineConfig], cluster: &str) -> io::Result<Self> {
-        let mut all = Vec::new();
-        for config in configs {
-            all.push(Arc::new(Engine::open(config, cluster).await?));
-        }
-        Ok(Self(all.into()))
-    }
-
-    /// Monitors the engines, and notifies calls of DTMF digits and lost sessions, until the
-    /// returned set is dropped.
-    #[must_use]
-    pub fn watch(&self, node: &Node) -> JoinSet<()> {
-        let mut tasks = JoinSet::new();
-        for engine in self.0.iter() {
-            let listener = engine.clone();
-            tasks.spawn_boxed(async move { listener.ng.listen().await });
-            tasks.spawn_boxed(health::ping_loop(engine.clone()));
-            tasks.spawn_boxed(capacity::probe_loop(engine.clone()));
-            tasks.spawn_boxed(segment_path::probe_loop(engine.clone()));
-            if engine.config.ng_host.is_some() || engine.config.ng_tcp_host.is_some() {
-                tasks.spawn_boxed(resolve::refresh_loop(engine.clone()));
-            }
-
-            tasks.spawn_boxed(health::monitor_calls(
-                self.clone(),
-                engine.clone(),
-                node.clone(),
-            ));
-            tasks.spawn_boxed(dtmf::listen(engine.clone(), node.clone()));
-            tasks.spawn_boxed(orphan_cleanup::sweep(engine.clone(), node.clone()));
-        }
-
-        tasks
-    }
-
-    /// Returns the engine with this ID, if it is still configured.
+    /// Returns the engine with this ID, if it is monitored.
     #[must_use]
     pub fn by_id(&self, id: EngineId) -> Option<&Engine> {
         self.arc_by_id(id).map(Arc::as_ref)
     }
 
     pub(crate) fn arc_by_id(&self, id: EngineId) -> Option<&Arc<Engine>> {
-        self.0.iter().find(|engine| engine.id() == id)
+        self.monitored().find(|engine| engine.id() == id)
     }
 
     /// Selects an engine for a call by rendezvous hashing among those that are up. One that is
@@ -399,11 +416,12 @@ impl Engines {
     }
 
     /// Returns the engines that are up and not `excluded`, in the order in which a call tries them.
+    /// A removed engine is among them only for a call that it has.
     pub(crate) fn candidates(&self, key: CallId, excluded: &[EngineId]) -> Vec<&Engine> {
         let mut up: Vec<_> = self
-            .0
-            .iter()
+            .monitored()
             .map(Arc::as_ref)
+            .filter(|engine| engine.is_configured() || locked(&engine.tracked_calls).contains(&key))
             .filter(|engine| engine.is_up() && !excluded.contains(&engine.id))
             .collect();
 
@@ -413,6 +431,7 @@ impl Engines {
             Reverse((
                 engine.accepts_calls(),
                 engine.has_capacity(),
+                engine.is_configured(),
                 engine.is_connected(),
                 score,
             ))
@@ -423,12 +442,12 @@ impl Engines {
 
     /// Returns whether there are engines, and none of them is up.
     pub(crate) fn are_all_down(&self) -> bool {
-        !self.0.is_empty() && !self.0.iter().any(|engine| engine.is_up())
+        !self.is_empty() && !self.monitored().any(|engine| engine.is_up())
     }
 
     /// Returns whether this engine is down or draining, and another can take its calls.
     pub(crate) fn should_evacuate(&self, engine: &Engine) -> bool {
-        let mut all = self.0.iter();
+        let mut all = self.configured();
         if !engine.is_up() {
             return all.any(|other| other.is_up());
         }
@@ -451,16 +470,17 @@ impl Engines {
         }
     }
 
-    /// Returns a report on each engine.
+    /// Returns a report on each engine that is configured or still has calls.
     #[must_use]
     pub fn report(&self) -> Vec<EngineReport> {
-        self.0.iter().map(|engine| engine.report()).collect()
+        let in_use = self.monitored().filter(|engine| engine.is_in_use());
+        in_use.map(|engine| engine.report()).collect()
     }
 
     /// Adopts newer drain settings from another member's reports.
     pub fn learn(&self, reports: &[EngineReport]) {
         for engine in self.0.iter() {
-            let name = engine.config.name();
+            let name = engine.config().name();
             if let Some(report) = reports.iter().find(|report| report.engine == name) {
                 let mut drain = locked(&engine.drain);
                 *drain = report.drain.max(*drain);

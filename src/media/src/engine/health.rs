@@ -85,13 +85,13 @@ async fn tcp_refusal(engine: &Engine) -> io::Error {
 
 /// Pings the engine periodically and updates whether it is up.
 pub(crate) async fn ping_loop(engine: Arc<Engine>) {
-    let address = engine.config.name();
-    let ping_timeout = engine.config.dead / 3;
+    let address = engine.config().name();
     let mut missed: u8 = if engine.is_up() { 0 } else { MISSES_MAX };
     // A closed TCP port means a failure only for an engine that had the port open before.
     let mut had_tcp = false;
 
     loop {
+        let ping_timeout = engine.config().dead / 3;
         let began = Instant::now();
         let responses = engine.ng.responses.load(Relaxed);
         let to = engine.ng.address();
@@ -125,7 +125,7 @@ pub(crate) async fn ping_loop(engine: Arc<Engine>) {
             engine.connectivity_changed.notify_one();
             if up {
                 tracing::info!(%address, "media engine is up again");
-            } else {
+            } else if engine.is_in_use() {
                 engine.deaths.fetch_add(1, Relaxed);
                 tracing::warn!(
                     %address,
@@ -244,7 +244,7 @@ fn note_loss<'a>(
 ) {
     for key in calls {
         let event = CallEvent::EngineLost {
-            engine: engine.config.name(),
+            engine: engine.config().name(),
             is_draining,
         };
         node.tasks().errors().timelines().add(*key, event);

@@ -1,16 +1,19 @@
 //! The media engines (rtpengine), and their control over the ng protocol.
 //!
-//! `engines`, `ng`, `health` and `capacity` connect to the engines and monitor them. `session`
-//! sends the commands of one call, `dtmf` receives its digits, and `statistics` reads its counters.
+//! `list` follows the configuration. `engines`, `ng`, `health`, `capacity` and `dtmf_path` connect
+//! to the engines and monitor them. `session` sends the commands of one call, `dtmf` receives its
+//! digits, and `statistics` reads its counters.
 
 pub(crate) mod bencode;
 mod capacity;
 pub mod config;
 pub(crate) mod dtmf;
+pub(crate) mod dtmf_path;
 mod dtmf_receipt;
 mod engines;
 mod feeds;
 pub(crate) mod health;
+mod list;
 pub mod metrics;
 pub(crate) mod ng;
 mod orphan_cleanup;
@@ -27,7 +30,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use siphasher::sip::SipHasher24;
 
 pub use self::capacity::Capacity;
+pub use self::dtmf_path::DtmfFault;
 pub use self::engines::{Drain, Engine, EngineConfig, EngineId, EngineReport, Engines};
+pub use self::list::EngineUpdate;
 pub use self::session::{EngineSession, MediaError};
 
 /// The discard port, for SDP that needs an address. 0.0.0.0 would mean hold.

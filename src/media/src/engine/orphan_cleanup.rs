@@ -23,7 +23,7 @@ use super::health::{is_call_gone, list_calls, signal_call};
 pub(crate) async fn sweep(engine: Arc<Engine>, node: Node) {
     let mut previous = HashSet::new();
     loop {
-        sleep(engine.config.sweep).await;
+        sleep(engine.config().sweep).await;
         let orphans = find_orphans(&engine, &node).await.unwrap_or_default();
 
         for key in orphans.intersection(&previous) {
@@ -56,7 +56,7 @@ async fn find_orphans(engine: &Engine, node: &Node) -> Option<HashSet<CallId>> {
         return None;
     }
 
-    let Ok(Some(listed)) = timeout(engine.config.sweep, list_calls(engine)).await else {
+    let Ok(Some(listed)) = timeout(engine.config().sweep, list_calls(engine)).await else {
         return None;
     };
 

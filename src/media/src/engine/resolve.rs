@@ -46,11 +46,12 @@ pub(crate) async fn resolve(config: &EngineConfig) -> io::Result<EngineConfig> {
 
 /// Looks the names up again while the engine is down, since it may return at another address.
 pub(crate) async fn refresh_loop(engine: Arc<Engine>) {
-    let name = engine.config.name();
+    let name = engine.config().name();
     let mut has_warned = false;
 
     loop {
-        if !engine.is_up() || !engine.is_connected() {
+        let lacks_tcp = engine.config().has_ng_tcp() && !engine.is_connected();
+        if !engine.is_up() || lacks_tcp {
             match refresh(&engine).await {
                 Ok(changed) => {
                     has_warned = false;
@@ -75,7 +76,7 @@ pub(crate) async fn refresh_loop(engine: Arc<Engine>) {
 
 /// Updates the engine's addresses. Returns the new `ng` address if that has changed.
 async fn refresh(engine: &Engine) -> io::Result<Option<SocketAddr>> {
-    let found = resolve(&engine.config).await?;
+    let found = resolve(&engine.config()).await?;
     engine.ng_tcp.send_replace(found.ng_tcp);
     if found.ng == engine.ng.address() {
         return Ok(None);

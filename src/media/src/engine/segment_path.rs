@@ -114,7 +114,7 @@ pub(crate) async fn drops_fragments(engine: &Engine) -> bool {
 /// Tests the path at startup, after a loss, and for as long as it drops fragments.
 pub(crate) async fn probe_loop(engine: Arc<Engine>) {
     let path = &engine.segment_path;
-    let address = engine.config.name();
+    let address = engine.config().name();
     loop {
         let drops = drops_fragments(&engine).await;
         let was_dropping = path.drops_fragments.swap(drops, Relaxed);

@@ -144,7 +144,7 @@ impl<'a> EngineSession<'a> {
         fields["call-id"] = format!("{}{}", self.engine.call_id_prefix, self.key).into();
 
         // An offer or answer without `TOS` would reset the call to the engine's default.
-        if let (Some(dscp), "offer" | "answer") = (self.engine.config.dscp, command) {
+        if let (Some(dscp), "offer" | "answer") = (self.engine.config().dscp, command) {
             fields["TOS"] = dscp.tos().into();
         }
         if command == "offer" {

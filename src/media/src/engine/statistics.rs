@@ -178,9 +178,7 @@ impl Engine {
 impl Engines {
     /// Makes the engines report their samples to `ledger`.
     pub(crate) fn report_quality_to(&self, ledger: &QualityLedger) {
-        for engine in self.0.iter() {
-            engine.quality.get_or_init(|| ledger.clone());
-        }
+        self.0.quality.get_or_init(|| ledger.clone());
 
         let engines = Arc::downgrade(&self.0);
         ledger.connect(move |key| {
@@ -189,13 +187,13 @@ impl Engines {
             };
             engines
                 .upgrade()
-                .is_some_and(|all| all.iter().any(has_call))
+                .is_some_and(|list| list.iter().any(has_call))
         });
     }
 
     /// Brings the audio quality of one of this member's calls up to date.
     pub async fn sample_quality(&self, key: CallId) {
-        for engine in self.0.iter() {
+        for engine in self.monitored() {
             engine.sample_quality(key).await;
         }
     }

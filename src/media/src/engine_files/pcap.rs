@@ -192,8 +192,8 @@ impl RecordingFile {
     /// file of this cluster, directly inside a `pcaps` directory.
     pub(crate) fn path(&self, engine: &Engine) -> Option<PathBuf> {
         let (engine_dir, name) = self.file.rsplit_once("/pcaps/")?;
-        let dir = engine
-            .config
+        let config = engine.config();
+        let dir = config
             .recording_dir
             .as_deref()
             .unwrap_or(Path::new(engine_dir));

@@ -8,7 +8,7 @@
 //! *per-call* entry, whose [`Key`] includes the call. That entry is kept only until the call plays
 //! it.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -268,6 +268,13 @@ fn per_call_key(app: &RemoteApp, call: CallId, name: &str) -> Key {
 }
 
 impl PromptCache {
+    /// Makes these applications load their prompts again, because their sources may have changed.
+    pub(crate) fn forget(&self, apps: &BTreeSet<&'static str>) {
+        // A per-call entry is about to be played.
+        let is_kept = |key: &Key| key.call.is_some() || !apps.contains(key.app);
+        locked(&self.entries).0.retain(|key, _| is_kept(key));
+    }
+
     /// Returns a call's prompt, and loads it if needed. The error is a human-readable message.
     pub(super) async fn load(
         &self,

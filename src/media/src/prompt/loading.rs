@@ -122,7 +122,7 @@ pub(crate) async fn await_any(
     run: TaskRun,
 ) -> Result<Vec<u8>, BoxError> {
     let (app, names): PromptLoad = postcard::from_bytes(&run.task.payload)?;
-    let app = apps.app(&app).ok_or("no such application on this node")?;
+    let app = &apps.app(&app).ok_or("no such application on this node")?;
 
     let mut results = start_loads(&cache, app, run.key, names.iter().map(String::as_str));
     let (index, result) = results.recv().await.ok_or("no prompt is loading")?;

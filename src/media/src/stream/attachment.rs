@@ -30,7 +30,7 @@ pub(super) async fn has_detached(engines: &Engines, call: CallId, port: u16) -> 
     // A call has its session on one engine. If that is found, the other engines need not respond.
     let mut has_session = false;
     let mut have_all_responded = true;
-    for engine in engines.0.iter() {
+    for engine in engines.monitored() {
         let query = engine.request_uncached(call, json!({"command": "query"}));
         match timeout(QUERY_TIMEOUT, query).await {
             Ok(Ok(session)) if sends_to(&session, port) => return false,

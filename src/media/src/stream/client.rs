@@ -442,7 +442,8 @@ impl StreamHandle {
         engine: SocketAddr,
         previous_host: Option<NodeId>,
     ) -> Result<(Self, SocketAddr), String> {
-        let found = streams.apps.app(&new.app).zip(streams.apps.node());
+        let app = streams.apps.app(&new.app);
+        let found = app.as_ref().zip(streams.apps.node());
         let (app, node) = found.ok_or("this node does not have the application")?;
 
         let call = new.call;

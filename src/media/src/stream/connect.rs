@@ -168,7 +168,7 @@ pub(crate) async fn connect_early(
     run: TaskRun,
 ) -> Result<Vec<u8>, BoxError> {
     let (name, urls): (String, Vec<String>) = postcard::from_bytes(&run.task.payload)?;
-    let app = streams.apps.app(&name).ok_or("no such application")?;
+    let app = &streams.apps.app(&name).ok_or("no such application")?;
     let call = run.key;
 
     let deadline = Instant::now() + app.config.settings.patience;

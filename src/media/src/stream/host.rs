@@ -498,7 +498,8 @@ impl Host {
         engine: SocketAddr,
         urls: Vec<BotUrl>,
     ) -> io::Result<(Arc<HostedStream>, UdpSocket)> {
-        let found = streams.apps.app(&new.app).zip(streams.apps.node());
+        let app = streams.apps.app(&new.app);
+        let found = app.as_ref().zip(streams.apps.node());
         let (app, node) = found.ok_or_else(|| io::Error::other(NO_APP))?;
 
         let socket = bind_for(engine)?;
@@ -542,7 +543,7 @@ impl Host {
         engine: SocketAddr,
         reports_as: u64,
     ) -> io::Result<Arc<HostedStream>> {
-        let app = streams
+        let app = &streams
             .apps
             .app(&new.app)
             .ok_or_else(|| io::Error::other(NO_APP))?;

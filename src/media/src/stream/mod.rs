@@ -27,6 +27,7 @@ mod task;
 pub(crate) mod threads;
 pub(crate) mod ticks;
 
+use std::collections::BTreeSet;
 use std::future::ready;
 use std::path::PathBuf;
 use std::pin::Pin;
@@ -48,7 +49,7 @@ pub use self::host::StreamRow;
 use self::recorder::Recorders;
 pub(crate) use crate::conference::client::leave;
 use crate::conference::host::RoomHost;
-use crate::engine::Engines;
+use crate::engine::{EngineUpdate, Engines};
 use crate::prompt::PromptCache;
 use crate::spool::members::Spools;
 use crate::spool::{Request, handover};
@@ -84,10 +85,29 @@ impl Streams {
             weak_self: weak_self.clone(),
         });
         apps.set_stream_capacity(Arc::<Self>::downgrade(&streams));
-        if !engines.0.is_empty() {
-            streams.spools.local.start();
-        }
+        streams.start_spool();
         streams
+    }
+
+    fn start_spool(&self) {
+        if !self.engines.is_empty() {
+            self.spools.local.start();
+        }
+    }
+
+    pub const fn engines(&self) -> &Engines {
+        &self.engines
+    }
+
+    /// Installs the engines of a reload.
+    pub fn set_engines(&self, update: EngineUpdate) {
+        self.engines.apply(update);
+        self.start_spool();
+    }
+
+    /// Drops the cached prompts of the applications that a reload has changed.
+    pub fn forget_prompts(&self, apps: &BTreeSet<&'static str>) {
+        self.prompts.forget(apps);
     }
 
     /// Returns the directory of the spool if it hangs.
@@ -97,7 +117,7 @@ impl Streams {
 
     /// Writes the audio that the recorders still hold. A node calls it just before it exits.
     pub async fn flush_recordings(&self) {
-        if self.engines.0.is_empty() {
+        if self.engines.is_empty() {
             return;
         }
 
@@ -112,7 +132,7 @@ impl Streams {
     /// Ends this member's recorders, and passes the audio that only it has to other members. A
     /// draining node calls it just before it exits.
     pub async fn hand_over_recordings(&self) {
-        if !self.engines.0.is_empty() {
+        if !self.engines.is_empty() {
             self.flush_recordings().await;
             handover::hand_over(self.spools.clone()).await;
         }

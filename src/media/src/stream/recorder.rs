@@ -421,7 +421,7 @@ impl Recorders {
             return Ok(table.by_token.get(&token).cloned());
         }
 
-        let app = streams.apps.app(&update.app).ok_or(NO_APP)?;
+        let app = &streams.apps.app(&update.app).ok_or(NO_APP)?;
         if table.is_closed {
             return Err("the node is stopping".to_owned());
         }

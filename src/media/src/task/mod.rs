@@ -379,7 +379,7 @@ impl<'a> StepRun<'a> {
             return self.play_silence(line).await;
         }
 
-        let app = self.app()?;
+        let app = &self.app()?;
         let prompts = &self.runner.streams.prompts;
         let options = &self.options;
         let result = match loading::for_step(prompts, app, self.run.key, name, options).await {
@@ -474,12 +474,7 @@ impl<'a> StepRun<'a> {
             let copy = self.copy_player(prompt.line, &prompt.name)?;
             for player in [ua_player].into_iter().chain(copy) {
                 let cache = self.runner.streams.prompts.clone();
-                let load = loading::audio(
-                    cache,
-                    self.app()?.clone(),
-                    self.run.key,
-                    prompt.name.clone(),
-                );
+                let load = loading::audio(cache, self.app()?, self.run.key, prompt.name.clone());
                 player.resume(load, end).await;
             }
         }
@@ -487,7 +482,7 @@ impl<'a> StepRun<'a> {
         Ok(())
     }
 
-    fn app(&self) -> Result<&'a Arc<RemoteApp>, MediaError> {
+    fn app(&self) -> Result<Arc<RemoteApp>, MediaError> {
         self.runner
             .apps
             .app(&self.request.app)
@@ -518,7 +513,7 @@ impl<'a> StepRun<'a> {
         let mut session = self.session(engine);
         session.vary_cookies(&tag);
 
-        let app = self.app()?.clone();
+        let app = self.app()?;
         let key = self.run.key;
         let name = display_name(&app.config, name);
         let report = move |error: &MediaError| app.prompt_failed(key, &name, error);

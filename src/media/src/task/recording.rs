@@ -97,7 +97,7 @@ impl RecordingUploader {
         let (delivery, source) = RecordingDelivery::decode_with_source(&run.task.payload)?;
         let format = Format {
             channels: 1 + u8::from(source.leg.is_some_and(|leg| leg.is_stereo)),
-            track: track_of(self.app(&delivery)?, &delivery.name),
+            track: track_of(&*self.app(&delivery)?, &delivery.name),
         };
 
         let bytes = if let Some(ids) = delivery.place.strip_prefix(ROOM_SCHEME) {
@@ -115,7 +115,7 @@ impl RecordingUploader {
         Ok(postcard::to_vec(&duration_ms)?)
     }
 
-    fn app(&self, delivery: &RecordingDelivery) -> Result<&RemoteApp, BoxError> {
+    fn app(&self, delivery: &RecordingDelivery) -> Result<Arc<RemoteApp>, BoxError> {
         let app = self.apps.app(&delivery.app);
         Ok(app.ok_or("no such application on this node")?)
     }
@@ -330,7 +330,7 @@ impl RecordingUploader {
         upload: Upload<'_>,
         audio: &Mixdown,
     ) -> Result<(), BoxError> {
-        let app = self.app(delivery)?;
+        let app = &*self.app(delivery)?;
         if upload.is_abandoned {
             let reason = "its upload has failed for `legless_s`";
             return self.save(app, run.key, upload, audio, reason).await;

@@ -173,7 +173,7 @@ async fn transcribe_part(
 /// Runs the task [`TRANSCRIBE`](callring_apps::speech::TRANSCRIBE).
 pub(crate) async fn run(streams: Arc<Streams>, run: TaskRun) -> Result<Vec<u8>, BoxError> {
     let job: TranscriptionJob = serde_json::from_slice(&run.task.payload)?;
-    let app = streams
+    let app = &streams
         .apps
         .app(&job.app)
         .ok_or("no such application on this node")?;

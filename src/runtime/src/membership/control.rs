@@ -63,6 +63,8 @@ pub(crate) enum Command {
     Draining(bool, oneshot::Sender<()>),
     /// Modifies and publishes this member's metadata.
     UpdateMetadata(Box<dyn FnOnce(&mut Metadata) + Send>),
+    /// Makes digest nonces age from now on, because a reload has enabled authentication.
+    StartNonceEpoch,
     /// Treats a member that is down as one that has left. The reply is false if it is not down.
     Forget(NodeId, oneshot::Sender<bool>),
     /// Leaves the cluster and ends the control task.
@@ -230,6 +232,10 @@ impl ControlTask {
                 Wakeup::Command(Some(Command::UpdateMetadata(change))) => {
                     change(&mut self.meta);
                     self.publish_own_metadata().await;
+                }
+                Wakeup::Command(Some(Command::StartNonceEpoch)) => {
+                    self.nonce_epoch.get_or_insert_with(|| NonceEpoch::new(now));
+                    self.update_nonce_epoch().await;
                 }
                 Wakeup::Command(Some(Command::Forget(node, done))) => {
                     let was_awaited = self.stop_awaiting(node).await;

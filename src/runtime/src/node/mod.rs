@@ -472,7 +472,8 @@ impl Node {
     /// to the other members. Returns when every shard has been updated.
     ///
     /// Existing calls keep their application, so `apps` must include every previous application
-    /// name. Users, the registrar and periodic tasks must be the same as at startup.
+    /// name. The periodic tasks must be the same as at startup. A node that has users already keeps
+    /// them, unless `apps` has none; [`Node::reload_users`] replaces them.
     pub async fn reload_apps(&self, apps: Apps, config_hash: u64) {
         self.runtime.reload_apps(apps, config_hash).await;
     }

@@ -146,6 +146,10 @@ impl NodeRuntime {
     }
 
     pub(crate) async fn reload_apps(&self, apps: Apps, config_hash: u64) {
+        if apps.has_users() {
+            let _ = self.commands.send(Command::StartNonceEpoch).await;
+        }
+
         let cdr_sinks = apps.cdr_sinks().to_vec();
         let versions = apps.versions();
         let apps = Box::new(apps.with_node_defaults());

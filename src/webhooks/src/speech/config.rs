@@ -15,7 +15,7 @@ use serde_json::Value;
 use crate::config::{ALLOW_PLAIN, RawRemote, TTS_URL};
 
 declare_keys! {
-    pub(crate) table "app.NAME" with reload(Reload::RestartWithRules);
+    pub(crate) table "app.NAME" with reload(Reload::Rule);
 
     /// The URL of a speech recogniser with OpenAI's format. See docs/speech.md. Default: none.
     const STT_URL: Key<Text> =

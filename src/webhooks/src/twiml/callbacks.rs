@@ -73,7 +73,7 @@ pub(crate) async fn send_callback(
     run: TaskRun,
 ) -> Result<Vec<u8>, BoxError> {
     let queued: Queued = serde_json::from_slice(&run.task.payload)?;
-    let app = apps.app(&queued.app).ok_or("no such application")?;
+    let app = &apps.app(&queued.app).ok_or("no such application")?;
     let twiml = app
         .twiml
         .as_ref()

@@ -10,7 +10,7 @@ const REPEATS: [(&str, bool); 2] = [("repeat", true), ("fallback", false)];
 pub(super) const METHODS: [(&str, bool); 2] = [("POST", false), ("GET", true)];
 
 declare_keys! {
-    pub(crate) table "app.NAME" with reload(Reload::RestartWithRules), listed_as_written();
+    pub(crate) table "app.NAME" with reload(Reload::Rule), listed_as_written();
 
     /// In place of `url`: the first document of an application that was written for Twilio. See
     /// docs/twiml.md. Default: none.

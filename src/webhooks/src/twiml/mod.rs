@@ -11,6 +11,7 @@ pub mod announcements;
 pub mod archive;
 mod callbacks;
 pub(super) mod config;
+pub(crate) mod indexers;
 pub(crate) mod keys;
 pub(crate) mod numbers;
 pub mod preflight;

@@ -14,7 +14,7 @@ const NUMBERS_MAX: usize = 1_000;
 
 declare_keys! {
     pub(crate) table "app.NAME.number"
-        with reload(Reload::RestartWithRules), listed_as_written();
+        with reload(Reload::Rule), listed_as_written();
 
     /// The number. Required.
     const PHONE_NUMBER: Key<Text> = Key::text("phone_number", None).example(r#""+4930123456""#);

@@ -51,17 +51,15 @@ macro_rules! declare_keys {
 pub enum Reload {
     /// At the next restart.
     Restart,
-    /// At the next restart. The rules are validated against this setting, so they wait for it.
-    RestartWithRules,
     /// At a reload, as one of the *rules*: the settings that decide how calls are handled. They are
-    /// applied together or not at all.
+    /// applied together, unless they are valid only with listeners that wait for a restart.
     Rule,
     /// At a reload.
     Always,
     /// At a reload, unless the program embeds its own application.
     UnlessEmbedded,
-    /// At a reload, unless a listener has changed. The running listeners stay until the restart,
-    /// and may need the running value.
+    /// At a reload, unless a TLS listener has been removed or changed. That listener stays until
+    /// the restart, and may need the running value.
     UnlessListenersChange,
 }
 
