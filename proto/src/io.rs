@@ -45,6 +45,7 @@ use callring_base::reason::Outcome;
 use callring_base::task::{TaskOutcome, TaskRun};
 use callring_base::time::{Duration, Instant};
 use callring_base::tls_failure::TlsFailure;
+use callring_cluster::policy::ReplicateFrom;
 use callring_cluster::view::View;
 use callring_sip::htdigest::Users;
 pub use control::{
@@ -143,6 +144,8 @@ pub enum Input {
     /// The nonce epoch: a cluster-wide counter that advances every 15 s. A digest nonce that is two
     /// epochs old is challenged again.
     NonceEpoch(u32),
+    /// Replaces the point from which calls are replicated, unless their route sets it.
+    ReplicateFrom(ReplicateFrom),
     /// Whether the shard receives more than it can process. If so, it sheds the heaviest sources
     /// first.
     Overloaded(bool),

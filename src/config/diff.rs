@@ -168,6 +168,7 @@ impl ConfigDiff {
         config.limits.connections = reloaded.limits.connections;
         config.limits.connections_per_source = reloaded.limits.connections_per_source;
         if applies_rules {
+            config.replication.when = reloaded.replication.when;
             config.app = reloaded.app;
             if let Err(text) = config.app.inherit_from(&running.config.app) {
                 let place = Place::Missing("app");

@@ -138,8 +138,11 @@ impl Reloader {
         apply_cdrs();
         let kinds = config.app.webhook_kinds();
         self.node.tasks().errors().set_webhook_kinds(kinds);
-        let applying = self.node.reload_apps(apps, config.advertised_hash());
-        self.runtime.block_on(applying);
+        self.runtime.block_on(async {
+            let node = &self.node;
+            node.reload_replicate_from(config.replication.when).await;
+            node.reload_apps(apps, config.advertised_hash()).await;
+        });
         self.record_passwords(config);
 
         let mut limits = config.limits;

@@ -3,8 +3,8 @@
 use std::net::{SocketAddr, TcpStream};
 use std::sync::mpsc::Receiver;
 
-use callring::tools::process::ReadyLine;
 use callring::tools::phone::{AckRule, CallNo, Phone};
+use callring::tools::process::ReadyLine;
 use callring_proto::app::Method;
 use callring_proto::sip::digest::Login;
 use serde_json::{Value, json};

@@ -1,5 +1,6 @@
 """`callring reload` and SIGHUP under calls, as docs/cli.md tells it."""
 
+import asyncio
 import json
 import signal
 from pathlib import Path
@@ -135,7 +136,15 @@ async def engines(site):
         await studio.shows(f"the engines are {states}", is_shown)
 
     await reload_all(site, ('kind = "answer"', menu))
-    direct = await bridged("direct")
+
+    # Unlike a call of `answer`, one of this application is replicated before it is answered.
+    async def has_replica():
+        return (await site.nodes[0].rows("status") or {}).get("calls_replica")
+
+    app.is_away, calling = True, asyncio.create_task(bridged("direct"))
+    await until("the unanswered call has a replica", has_replica)
+    app.is_away = False
+    direct = await calling
     await reload_all(site, ("# engines\n", media_table(first.host)))
     await shows("up")
     old = await bridged("old")
@@ -187,7 +196,7 @@ async def digits(site):
         return (await node.rows("status") or {}).get("verdict") == "ok"
 
     engine = start_engine(f"--listen-cli={host}:2224")
-    (node,) = await site.cluster(["alice"], ["member"], virtual=False)
+    node, *_ = await site.cluster(["alice"])
     await until("the command line is named", lambda: is_reported("the port of rtpengine's listen-cli"))
     await reload(node, ("ng_tcp", "# ng_tcp"))
     await until("the key is missed", lambda: is_reported("has no `ng_tcp`"))

@@ -1,7 +1,7 @@
 //! Tests that new calls and moving calls pass over a full rtpengine, and get 503 if all are full.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::process::Command;
 
 use callring::tools::phone::{AckRule, CallNo, End};
@@ -155,9 +155,30 @@ fn moving_calls_pass_over_full_engines() {
     fixture.cluster.finish();
 }
 
+/// Waits until the node has deleted the session with which it tests the engine's DTMF reports.
+fn await_dtmf_test(engine: &Engine) {
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let mut attempts = 0;
+    let has_deleted = || {
+        attempts += 1;
+        let cookie = format!("statistics{attempts} ");
+        let request = format!(r#"{cookie}{{"command":"statistics"}}"#);
+        socket.send_to(request.as_bytes(), engine.address).unwrap();
+
+        let mut response = vec![0; 65_536];
+        let length = socket.recv(&mut response).unwrap();
+        let response: serde_json::Value =
+            serde_json::from_slice(&response[cookie.len()..length]).unwrap();
+        response["statistics"]["controlstatistics"]["totaldeletecount"] != 0
+    };
+    assert!(eventually(TIMEOUT, has_deleted));
+}
+
 #[test]
 fn engine_at_its_session_limit_keeps_its_call_and_recovers() {
     let fixture = Fixture::start(&[&["--max-sessions=1"]]);
+    await_dtmf_test(&fixture.engines[0]);
     let (phone, call) = (fixture.caller.phone(), fixture.call("app"));
     fixture.expect_503();
     fixture.expect_states(&["full 1"]);

@@ -482,6 +482,7 @@ impl Shard {
                 self.on_peers_changed(now);
             }
             Input::Users(users) => self.cx.set_users(users),
+            Input::ReplicateFrom(when) => self.cx.policy.when = when,
             Input::NonceEpoch(epoch) => self.cx.auth.set_nonce_epoch(epoch),
             Input::Overloaded(overloaded) => {
                 self.cx.admission_state.set_overloaded(overloaded, now);

@@ -239,30 +239,38 @@ async fn send_digit(socket: &UdpSocket, to: SocketAddr, sequence: u16) {
     }
 }
 
-/// Returns the engine's fault. It has none if the checks cannot show one.
-async fn diagnose(engine: &Engine) -> Result<(), DtmfFault> {
+/// The result of checks that have found no fault.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Checked {
+    Completely,
+    /// The test session has failed, for example because the engine is full.
+    Partly,
+}
+
+async fn diagnose(engine: &Engine) -> Result<Checked, DtmfFault> {
     let config = engine.resolved_config();
     if engine.is_connected() && !config.needs_digits {
-        return Ok(());
+        return Ok(Checked::Completely);
     }
 
     let mut connection = Connection::open(&config).await?;
     connection.check_protocol(engine).await?;
     if !config.needs_digits {
-        return Ok(());
+        return Ok(Checked::Completely);
     }
 
     // With a client and a call ID prefix of its own, the test leaves no trace in the engine's
     // state and counters on any member.
     let prefix = format!("dtmf-test-{}", engine.ng.new_cookie());
     let Ok(tester) = Engine::open(&config, &prefix).await else {
-        return Ok(());
+        return Ok(Checked::Partly);
     };
     tokio::select! {
-        () = tester.ng.listen() => Ok(()),
+        () = tester.ng.listen() => Ok(Checked::Partly),
         reports = test_reports(&tester, &mut connection) => match reports {
             Ok(Reports::Missing) => Err(DtmfFault::NotReported),
-            _ => Ok(()),
+            Ok(_) => Ok(Checked::Completely),
+            Err(_) => Ok(Checked::Partly),
         },
     }
 }
@@ -272,6 +280,7 @@ pub(super) async fn monitor(engine: Arc<Engine>) {
     let path = &engine.dtmf_path;
     let mut misses = 0;
     let mut checked_at = Instant::now();
+    let mut is_incomplete = false;
 
     loop {
         let has_changed = timeout(CHECK_INTERVAL, path.changed.notified()).await;
@@ -290,17 +299,20 @@ pub(super) async fn monitor(engine: Arc<Engine>) {
         let is_due = match previous {
             _ if has_changed.is_ok() && (engine.is_connected() || previous.is_some()) => true,
             Some(_) => checked_at.elapsed() >= RECHECK_INTERVAL,
+            None if is_incomplete && checked_at.elapsed() >= RECHECK_INTERVAL => true,
             None => misses >= MISSES_MIN,
         };
         if !is_due {
             continue;
         }
 
-        let fault = diagnose(&engine).await.err();
+        let result = diagnose(&engine).await;
         checked_at = Instant::now();
+        is_incomplete = result == Ok(Checked::Partly);
+
         // The engine may have failed or stalled during the check.
-        let is_refuted = engine.is_connected() && fault != Some(DtmfFault::NotReported);
-        let fault = fault.filter(|_| engine.is_up() && !is_refuted);
+        let is_refuted = engine.is_connected() && result != Err(DtmfFault::NotReported);
+        let fault = result.err().filter(|_| engine.is_up() && !is_refuted);
         *locked(&path.fault) = fault;
 
         let address = engine.config().name();

@@ -31,6 +31,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use callring_proto::app::{Apps, OriginateError, SignalError, Users};
 use callring_proto::base::ids::{CallId, MemberId, NodeId};
+use callring_proto::cluster::policy::ReplicateFrom;
 use callring_proto::cluster::view::View;
 use callring_proto::io::{ControlRequest, ControlResponse, TraceRules};
 pub use callring_proto::shard::Scope;
@@ -435,6 +436,12 @@ impl Node {
     /// Replaces the digest credentials first set with [`Apps::users`]. Established calls continue.
     pub async fn reload_users(&self, users: Users) {
         self.runtime.reload_users(users).await;
+    }
+
+    /// Replaces `when` of the replication policy, whose default depends on the application.
+    #[doc(hidden)]
+    pub async fn reload_replicate_from(&self, when: ReplicateFrom) {
+        self.runtime.reload_replicate_from(when).await;
     }
 
     /// Replaces the member's certificate, trusted CAs and the keys that encrypt call keys into

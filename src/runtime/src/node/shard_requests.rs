@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use callring_proto::app::{Apps, Users};
+use callring_proto::cluster::policy::ReplicateFrom;
 use callring_proto::io::{ControlRequest, ControlResponse, Input, SEARCH_TIMEOUT, TraceRules};
 use callring_proto::sip::locator::Sealer;
 use tokio::sync::{mpsc, oneshot};
@@ -108,6 +109,11 @@ impl NodeRuntime {
     pub(crate) async fn reload_users(&self, users: Users) {
         let users = Arc::new(users);
         self.broadcast(|| LocalInput::Input(Input::Users(users.clone())))
+            .await;
+    }
+
+    pub(crate) async fn reload_replicate_from(&self, when: ReplicateFrom) {
+        self.broadcast(|| LocalInput::Input(Input::ReplicateFrom(when)))
             .await;
     }
 

@@ -135,8 +135,11 @@ impl ShardMachine for Echo {
             }
             Input::LinkDown { member, .. } => self.log.push(format!("down {:?}", member.node)),
             Input::Frame { from, .. } => self.log.push(format!("frame {:?}", from.node)),
-            Input::Users(_) | Input::NonceEpoch(_) | Input::Trace(_) | Input::Congestion { .. } => {
-            }
+            Input::Users(_)
+            | Input::NonceEpoch(_)
+            | Input::ReplicateFrom(_)
+            | Input::Trace(_)
+            | Input::Congestion { .. } => {}
             Input::View(_) => self.deadline = Some(now + Duration::from_millis(30)),
             Input::NewIncarnation(_) => self.log.push("renamed".into()),
             Input::TaskDone { number, .. } => self.log.push(format!("task {number}")),
