@@ -4,6 +4,7 @@
 //! routes. The [`DialPlan`] selects the application for each new call.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,9 +22,9 @@ use callring_runtime::pki::PkiError;
 use callring_runtime::service_errors::ServiceKind;
 use callring_webhooks::config::RemoteConfig;
 
-use super::app_validation::AppSource;
 use super::peer_credentials::PeerLogin;
 use super::periodic::TaskConfig;
+use super::raw::RawConfig;
 use crate::registrar::config::UsersFile;
 
 /// The maximum number of applications that reloads may have removed since the node has started.
@@ -73,6 +74,20 @@ pub struct AppConfig {
     pub(super) pbx_urls: RegistrarUrls,
     pub(super) removed: Removed,
     pub(super) source: Arc<AppSource>,
+}
+
+/// The settings from which an [`AppConfig`] was validated.
+pub(super) struct AppSource {
+    pub(super) raw: RawConfig,
+    /// The address of the API listener, which takes precedence over the one in `raw`.
+    pub(super) api: Option<String>,
+}
+
+impl fmt::Debug for AppSource {
+    /// Omits the settings, because some are secrets.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AppSource").finish_non_exhaustive()
+    }
 }
 
 /// What reloads have removed. It gets no new calls, but stays until the node restarts, because

@@ -4,7 +4,6 @@
 //! permitted callers depend on the listeners. Each table is therefore validated on its own first,
 //! and the references afterwards.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,27 +13,13 @@ use callring_runtime::config_reader::{Place, Problem, Problems, Validator, url};
 use callring_runtime::node::SipListener;
 use callring_webhooks::config::NodeFeatures;
 
-use super::app::{AppConfig, AppKind, Removed};
+use super::app::{AppConfig, AppKind, AppSource, Removed};
 use super::keys::{self, replication, sip};
 use super::raw::RawConfig;
 use super::raw_route::RawRoute;
 use super::routing::{self, RouteDefaults};
 use super::{Config, farm, keywords, pbx_rules, peer, peer_credentials, periodic, route_options};
 use crate::registrar::config::PeerUser;
-
-/// The settings from which an [`AppConfig`] was validated.
-pub(super) struct AppSource {
-    raw: RawConfig,
-    /// The address of the API listener, which takes precedence over the one in `raw`.
-    api: Option<String>,
-}
-
-impl fmt::Debug for AppSource {
-    /// Omits the settings, because some are secrets.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AppSource").finish_non_exhaustive()
-    }
-}
 
 pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListener]) -> AppConfig {
     let source = AppSource {

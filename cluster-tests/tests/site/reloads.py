@@ -147,6 +147,18 @@ async def engines(site):
     direct = await calling
     await reload_all(site, ("# engines\n", media_table(first.host)))
     await shows("up")
+
+    # A member that gets the call now reads it with the new settings.
+    async def has_moved():
+        return all(row["owner"] != site.holder.name for row in await site.holder.rows("calls"))
+
+    await site.holder.command("drain")
+    await until("the call has moved", has_moved)
+    await site.holder.command("undrain")
+    await direct[0].does("INVITE")
+    await talk(*direct)
+    assert direct[0].engine()[0] == HERE and not first.calls(), direct[0].told
+
     old = await bridged("old")
     await reload_all(site, (first.host, second.host))
     await shows("removed", "up")

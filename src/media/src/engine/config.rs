@@ -19,8 +19,8 @@ declare_keys! {
     const NG: Key<Text> = Key::text("ng", None).shared().example(r#""10.0.0.5:2223""#);
 
     /// The HOST:PORT of rtpengine's `--listen-tcp-ng`, from which the node receives DTMF. The
-    /// engine also needs `--dtmf-log-ng-tcp`. This is not the port of `--listen-cli`. Default: none,
-    /// so applications get no digits from this engine.
+    /// engine also needs `--dtmf-log-ng-tcp`. This is not the port of `--listen-cli`. Default:
+    /// none, so applications get no digits from this engine.
     const NG_TCP: Key<Text> = Key::text("ng_tcp", None).example(r#""10.0.0.5:2224""#);
 
     /// The time in which the server must miss three pings to be declared down, in milliseconds
