@@ -1,7 +1,7 @@
 //! The keys of `[[sip.listener]]`.
 
 use callring_proto::base::quota::SourcePinning;
-use callring_runtime::config_reader::keys::{Choice, Key, Reload, Text, Texts, declare_keys};
+use callring_runtime::config_reader::keys::{Choice, Key, Text, Texts, declare_keys};
 use callring_runtime::node::Scope;
 
 use crate::config::keywords;
@@ -9,7 +9,7 @@ use crate::config::keywords;
 const SCOPES: [(&str, Scope); 2] = [("node", Scope::Node), ("cluster", Scope::Cluster)];
 
 declare_keys! {
-    pub(in crate::config) table "sip.listener" with reload(Reload::RestartWithRules);
+    pub(in crate::config) table "sip.listener";
 
     /// The transport, IP address and port. The transports and their default ports are `udp` and
     /// `tcp` (5060), `tls` (5061), `ws` (80) and `wss` (443). A WebSocket address may have a path,

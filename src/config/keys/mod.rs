@@ -33,9 +33,7 @@ pub(super) const LISTENER: &str = "sip.listener";
 pub(super) const TABLES: &[Table] = &[
     Table::new("node").keys(&[node::KEYS]),
     Table::new("sip").keys(&[sip::KEYS]),
-    Table::new(LISTENER)
-        .keys(&[listener::KEYS])
-        .reload(Reload::RestartWithRules),
+    Table::new(LISTENER).keys(&[listener::KEYS]),
     Table::new("virtual_ip").keys(&[virtual_ip::KEYS]),
     Table::new("cluster")
         .keys(&[cluster::KEYS])
@@ -56,7 +54,7 @@ pub(super) const TABLES: &[Table] = &[
         .effective(app::effective),
     Table::new(REMOTE_APP)
         .keys(callring_webhooks::config::APP_KEYS)
-        .reload(Reload::RestartWithRules),
+        .reload(Reload::Rule),
     Table::new("app.NAME.number").keys(&[callring_webhooks::config::NUMBER_KEYS]),
     Table::new("registrar").keys(&[registrar::config::KEYS]),
     Table::new("peer")

@@ -43,7 +43,9 @@ declare_keys! {
     /// continues to ring on another node. Default: "confirmed" if `kind` in `[app]` is "answer",
     /// otherwise "early".
     const WHEN: Key<Choice<ReplicateFrom>> =
-        Key::choice("when", &keywords::WHEN, "confirmed").shared();
+        Key::choice("when", &keywords::WHEN, "confirmed")
+            .shared()
+            .reload(Reload::Rule);
 
     // Only `true` is supported, so the example leaves it out.
     const APP_DATA: Key<Boolean> = Key::boolean("app_data", true).listed_as_written();
