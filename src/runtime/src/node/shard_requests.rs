@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use callring_proto::app::{Apps, Users};
+use callring_proto::cluster::policy::ReplicateFrom;
 use callring_proto::io::{ControlRequest, ControlResponse, Input, SEARCH_TIMEOUT, TraceRules};
 use callring_proto::sip::locator::Sealer;
 use tokio::sync::{mpsc, oneshot};
@@ -112,6 +113,11 @@ impl NodeRuntime {
             .await;
     }
 
+    pub(crate) async fn reload_replicate_from(&self, when: ReplicateFrom) {
+        self.broadcast(|| LocalInput::Input(Input::ReplicateFrom(when)))
+            .await;
+    }
+
     pub(crate) async fn reload_identity(&self, identity: Identity) -> Result<(), StartError> {
         let sealer = Arc::new(Sealer::new(identity.keys)?);
         let pki_error = |reason: &str| StartError::Pki(reason.to_owned());
@@ -147,6 +153,10 @@ impl NodeRuntime {
     }
 
     pub(crate) async fn reload_apps(&self, apps: Apps, config_hash: u64) {
+        if apps.has_users() {
+            let _ = self.commands.send(Command::StartNonceEpoch).await;
+        }
+
         let cdr_sinks = apps.cdr_sinks().to_vec();
         let versions = apps.versions();
         let apps = Box::new(apps.with_node_defaults());
