@@ -4,6 +4,7 @@
 //! checker verifies the guarantees of PROTOCOL.md section 1. There is no SIP and no SWIM: calls are
 //! logs of steps, and the tests build the views.
 
+mod anti_entropy;
 mod checker;
 mod contention;
 mod durable_writes;

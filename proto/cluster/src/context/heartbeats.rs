@@ -98,7 +98,7 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
     /// Returns whether some call can belong both to this shard and to `other`. A call's position on
     /// the hash ring selects a shard modulo the member's number of shards, so the two indexes must
     /// be equal modulo the greatest common divisor of those numbers.
-    fn shares_calls_with(&self, other: MemberShard) -> bool {
+    pub(crate) fn shares_calls_with(&self, other: MemberShard) -> bool {
         let ours = self.topology.own_info().map_or(1, |info| info.meta.shards);
         let theirs = self.topology.shards.get(&other.member).copied();
         let divisor = greatest_common_divisor(ours.max(1), theirs.unwrap_or(1).max(1));

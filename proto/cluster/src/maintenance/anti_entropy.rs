@@ -8,6 +8,9 @@
 //! time, the owner sends each linked shard the count and hash of the records that it should hold
 //! (`Frame::AntiEntropySummary`). Only if they differ does that shard reply with the ballot (epoch
 //! and owner) and version, or *mark*, of each of its replicas (`Frame::Gaps`).
+//!
+//! Two shards that can have no call in common exchange nothing. The summaries between two nodes
+//! would otherwise grow with the product of their numbers of shards.
 
 use std::collections::BTreeMap;
 use std::hash::Hasher as _;
@@ -79,7 +82,7 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
         }
     }
 
-    /// Sends the summary of the next segment to every linked shard.
+    /// Sends the summary of the next segment to the linked shards.
     pub(crate) fn send_summaries(&mut self, now: Instant) {
         if self.jobs.anti_entropy.next.is_none_or(|next| now < next) {
             return; // The timer is stale.
@@ -117,13 +120,15 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
         self.schedule_summaries(now + pause);
     }
 
-    /// Returns, for each linked shard, the sum of the owned records in `segment` that it should
-    /// hold. `None` means that a record is in flight, which alone would cause a mismatch.
+    /// Returns, for each linked shard that can hold any, the sum of the owned records in `segment`
+    /// that it should hold. `None` means that a record is in flight, which alone would cause a
+    /// mismatch.
     fn segment_sums(&self, segment: u8) -> BTreeMap<MemberShard, Option<SegmentSum>> {
         let mut sums: BTreeMap<_, _> = self
             .cx
             .streams
             .linked()
+            .filter(|(shard, _)| self.cx.shares_calls_with(*shard))
             .map(|(shard, _)| (shard, Some(SegmentSum::default())))
             .collect();
 
