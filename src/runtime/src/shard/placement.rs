@@ -8,11 +8,15 @@
 //! Both rules are leaky buckets. Each thread's *backlog* grows while the thread runs, and shrinks
 //! while it waits. The CPU time of any thread extends the time for which the shards stay apart.
 //!
+//! That extension needs a load that has *recurred*, with a second backlog soon after the shards
+//! have returned. One backlog may be a burst, and at half of one thread's capacity the higher cost
+//! of running apart would be enough to keep the shards apart.
+//!
 //! A thread that the host has paused or preempted seems to run, but more threads would only cost
 //! more. Its running time therefore counts only in proportion to its CPU time.
 
 use std::cell::Cell;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use callring_proto::base::time::{Duration, Instant};
 use rustix::time::{ClockId, clock_gettime};
@@ -33,6 +37,9 @@ const SAMPLE: Duration = Duration::from_millis(2);
 const APART_MIN: Duration = Duration::from_millis(100);
 /// The longest that past work keeps the shards apart.
 const APART_MAX: Duration = Duration::from_secs(2);
+/// A load has recurred if it moves the shards apart within this time of their return. That is long
+/// enough for the backlog of a thread that is 77% busy.
+const RECURRENCE: Duration = Duration::from_millis(250);
 
 thread_local! {
     /// The runtime's hooks have no access to the shards, so they share this.
@@ -98,6 +105,8 @@ pub(super) struct Placement {
     has_several_shards: bool,
     /// An `Instant` in nanoseconds.
     apart_until: AtomicU64,
+    /// Whether the latest move apart was due to a load that has recurred.
+    has_load_recurred: AtomicBool,
 }
 
 impl Placement {
@@ -106,6 +115,7 @@ impl Placement {
             clock,
             has_several_shards: shards > 1,
             apart_until: AtomicU64::new(0),
+            has_load_recurred: AtomicBool::new(false),
         }
     }
 
@@ -133,7 +143,11 @@ impl Placement {
     ) -> Place {
         let work = meter.count_work(now, read_cpu_time);
         // CPU time keeps the shards apart for as long as one thread would need to work and wait.
-        let extension = work + work / WAIT_WEIGHT;
+        let extension = if self.has_load_recurred.load(Ordering::Relaxed) {
+            work + work / WAIT_WEIGHT
+        } else {
+            Duration::ZERO
+        };
         let latest = now + APART_MAX;
         let extend = |until: u64| {
             let mut until = Instant::from_nanos(until);
@@ -144,10 +158,17 @@ impl Placement {
         };
 
         let until = &self.apart_until;
-        match until.try_update(Ordering::Relaxed, Ordering::Relaxed, extend) {
-            Ok(_) => Place::OwnThread,
-            Err(_) => Place::SharedThread,
+        let Ok(previous) = until.try_update(Ordering::Relaxed, Ordering::Relaxed, extend) else {
+            return Place::SharedThread;
+        };
+
+        let returned_at = Instant::from_nanos(previous);
+        if returned_at <= now {
+            let has_recurred = now.since(returned_at) < RECURRENCE;
+            self.has_load_recurred
+                .store(has_recurred, Ordering::Relaxed);
         }
+        Place::OwnThread
     }
 }
 
@@ -161,36 +182,97 @@ mod tests {
         placement.update_at(meter, now, || now.since(Instant::START))
     }
 
-    /// Runs phases of whole seconds, in which each of `threads` works for a percentage of every
-    /// millisecond. Returns the place at the end of each phase.
-    fn places(shards: u16, phases: &[(u64, usize, u64)]) -> Vec<Place> {
+    /// A steady load, in percent of one thread.
+    struct Phase {
+        ms: u64,
+        /// The load of the shared thread while the shards are on it.
+        together: u64,
+        /// The load of each of four threads while the shards are apart.
+        apart: u64,
+    }
+
+    const fn phase(ms: u64, together: u64, apart: u64) -> Phase {
+        Phase {
+            ms,
+            together,
+            apart,
+        }
+    }
+
+    /// Runs the phases in steps of a millisecond. Returns the time of each move, of which the first
+    /// is apart.
+    fn moves(shards: u16, phases: &[Phase]) -> Vec<u64> {
         let placement = Placement::new(shards, Clock::start());
-        let mut meters = [ThreadMeter::default(); 4];
-        let mut now = Instant::START;
-        let mut run_phase = |(seconds, threads, percent): (u64, usize, u64)| {
-            let mut place = SharedThread;
-            for _ in 0..seconds * 1_000 {
-                for meter in &mut meters[..threads] {
-                    meter.count_wait(now);
-                    place = update(&placement, meter, now + Duration::from_micros(percent * 10));
-                }
-                now += Duration::from_millis(1);
+        let mut meters = [ThreadMeter::default(); 5];
+        let mut place = SharedThread;
+        let mut moves = Vec::new();
+
+        let steps = phases
+            .iter()
+            .flat_map(|phase| (0..phase.ms).map(move |_| phase));
+        for (ms, phase) in (0..).zip(steps) {
+            let now = Instant::START + Duration::from_millis(ms);
+            let (running, percent) = match place {
+                SharedThread => (&mut meters[..1], phase.together),
+                OwnThread => (&mut meters[1..], phase.apart),
+            };
+
+            let before = place;
+            for meter in running {
+                meter.count_wait(now);
+                place = update(&placement, meter, now + Duration::from_micros(percent * 10));
             }
-            place
-        };
-        phases.iter().copied().map(&mut run_phase).collect()
+            if place != before {
+                moves.push(ms);
+            }
+        }
+        moves
     }
 
     #[test]
     fn shards_are_apart_only_while_one_thread_would_be_too_busy() {
-        let phases = [(10, 1, 70), (1, 1, 80), (10, 4, 22), (1, 4, 15), (9, 4, 15)];
-        let expected = [SharedThread, OwnThread, OwnThread, OwnThread, SharedThread];
-        assert_eq!(places(4, &phases), expected);
+        let phases = [
+            phase(10_000, 70, 20),
+            phase(10_000, 80, 22),
+            phase(10_000, 50, 15),
+        ];
+        let moves = moves(4, &phases);
+        assert!(
+            matches!(
+                moves[..],
+                [
+                    10_000..10_100,
+                    10_100..10_200,
+                    10_200..10_300,
+                    21_000..30_000
+                ]
+            ),
+            "{moves:?}"
+        );
+    }
+
+    #[test]
+    fn burst_moves_the_shards_apart_only_briefly() {
+        // Apart, this load would never leave a quarter of one thread idle.
+        let (steady, burst) = (|| phase(1_000, 45, 20), || phase(20, 100, 20));
+        let moves = moves(4, &[steady(), burst(), steady(), burst(), steady()]);
+        assert!(
+            matches!(
+                moves[..],
+                [1_000..1_020, 1_100..1_130, 2_020..2_040, 2_120..2_150]
+            ),
+            "{moves:?}"
+        );
+    }
+
+    #[test]
+    fn shards_do_not_return_from_a_busy_thread() {
+        assert_eq!(moves(4, &[phase(10_000, 100, 100)]).len(), 1);
     }
 
     #[test]
     fn single_shard_stays_with_the_links() {
-        assert_eq!(places(1, &[(10, 1, 100)]), [SharedThread]);
+        assert!(moves(1, &[phase(10_000, 100, 100)]).is_empty());
     }
 
     #[test]
