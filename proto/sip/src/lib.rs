@@ -34,7 +34,7 @@ mod lines;
 pub mod locator;
 pub mod message;
 pub mod method;
-mod nat;
+pub mod nat;
 pub mod orphan_2xx;
 pub mod parse;
 pub mod register_client;

@@ -113,8 +113,8 @@ pub(crate) fn is_callee_behind_nat(
     let Some(registered) = registered else {
         // If we dialled a private address, that may be a proxy that does not record-route, so a
         // private Contact in another subnet may well be reachable.
-        let is_hidden = is_unroutable(ip, dialled_ip) && !is_private(dialled_ip);
-        return is_hidden || is_never_routed(ip);
+        let is_unreachable = is_unroutable(ip, dialled_ip) && !is_private(dialled_ip);
+        return is_unreachable || is_never_routed(ip);
     };
 
     if ip == dialled_ip {
@@ -136,36 +136,84 @@ fn udp_port(uri: &Uri<'_>) -> Option<u16> {
 /// Whether `address` is private and outside the subnet of `source`. One in the same subnet may be a
 /// virtual IP that moves on failover.
 fn is_unroutable(address: IpAddr, source: IpAddr) -> bool {
-    // The subnet's size is unknown, so assume a /24 or a /64.
-    let same_subnet = match (address, source) {
+    let documentation = matches!(address, IpAddr::V4(ip) if ip.is_documentation());
+    let is_local = is_private(address) || documentation;
+    (is_local && !is_in_subnet(address, source)) || is_never_routed(address)
+}
+
+/// Whether a media `address` lies behind a NAT, outside the subnet of the `source` that has
+/// advertised it. Unlike in a Contact, a loopback, unspecified or documentation address does not
+/// count.
+#[must_use]
+pub fn is_hidden(address: IpAddr, source: IpAddr) -> bool {
+    let (address, source) = (address.to_canonical(), source.to_canonical());
+    (is_in_private_range(address) || is_service_continuity(address))
+        && !is_in_subnet(address, source)
+}
+
+/// Whether both addresses are in one subnet. Its size is unknown, so a /24 or a /64 is assumed.
+fn is_in_subnet(address: IpAddr, source: IpAddr) -> bool {
+    match (address, source) {
         (IpAddr::V4(left), IpAddr::V4(right)) => left.to_bits() >> 8 == right.to_bits() >> 8,
         (IpAddr::V6(left), IpAddr::V6(right)) => left.to_bits() >> 64 == right.to_bits() >> 64,
         _ => false,
-    };
-    let documentation = matches!(address, IpAddr::V4(ip) if ip.is_documentation());
-    (!same_subnet && (is_private(address) || documentation)) || is_never_routed(address)
+    }
 }
 
-/// Whether no network routes `address`: it is unspecified, or belongs to 464XLAT or DS-Lite (RFC
-/// 7335).
+/// Whether no network routes `address`.
 fn is_never_routed(address: IpAddr) -> bool {
-    address.is_unspecified()
-        || matches!(address, IpAddr::V4(ip) if matches!(ip.octets(), [192, 0, 0, 0..8]))
+    address.is_unspecified() || is_service_continuity(address)
+}
+
+/// Whether `address` has the IPv4 service continuity prefix of 464XLAT and DS-Lite (RFC 7335).
+fn is_service_continuity(address: IpAddr) -> bool {
+    matches!(address, IpAddr::V4(ip) if matches!(ip.octets(), [192, 0, 0, 0..8]))
 }
 
 fn is_private(address: IpAddr) -> bool {
+    is_in_private_range(address) || address.is_loopback()
+}
+
+/// Whether `address` is in a range for private networks, carrier NAT or a single link.
+fn is_in_private_range(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(ip) => {
             let shared = matches!(ip.octets(), [100, 64..128, ..]); // RFC 6598
-            ip.is_private() || ip.is_link_local() || ip.is_loopback() || shared
+            ip.is_private() || ip.is_link_local() || shared
         }
-        IpAddr::V6(ip) => ip.is_unique_local() || ip.is_unicast_link_local() || ip.is_loopback(),
+        IpAddr::V6(ip) => ip.is_unique_local() || ip.is_unicast_link_local(),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn private_address_outside_the_senders_subnet_is_hidden() {
+        for (address, source, expected) in [
+            ("192.168.1.5", "198.51.100.7", true),
+            ("192.168.1.5", "10.0.0.2", true),
+            ("100.64.0.2", "198.51.100.7", true),
+            ("192.0.0.4", "2001:db8::1", true),
+            ("fd00::5", "2001:db8::1", true),
+            ("fd00::5", "fd00::6", false),
+            ("10.0.0.5", "::ffff:10.0.0.6", false),
+        ] {
+            let found = is_hidden(address.parse().unwrap(), source.parse().unwrap());
+            assert_eq!(found, expected, "{address} from {source}");
+        }
+    }
+
+    #[test]
+    fn loopback_unspecified_and_documentation_addresses_are_unroutable_but_not_hidden() {
+        let source = "198.51.100.7".parse().unwrap();
+        for address in ["127.0.0.1", "::1", "0.0.0.0", "::", "203.0.113.5"] {
+            let address = address.parse().unwrap();
+            assert!(is_unroutable(address, source), "{address}");
+            assert!(!is_hidden(address, source), "{address}");
+        }
+    }
 
     #[test]
     fn sender_is_classified_by_contact_via_and_source() {
