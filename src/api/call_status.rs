@@ -8,23 +8,44 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json};
 use callring_apps::remote::CallSnapshot;
+use callring_proto::base::ids::CallId;
 use callring_proto::io::CallState;
 use callring_runtime::http::server::tokens::Right;
 use callring_runtime::http::server::{HttpError, PathParam, not_found, parse_path_key};
 use callring_runtime::node::{Node, coverage};
-use serde::Serialize;
+use callring_webhooks::RemoteApp;
+use serde::{Deserialize, Serialize};
 
 use super::Api;
 use super::auth::ApiClient;
-use super::calls::retry_later;
-use crate::admin::api::Call;
+use super::calls::error_response;
+use crate::admin::api::{Call, CallResponse};
 use crate::admin::{AdminHandler, NodeInfo, no_such_call};
+
+#[derive(Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Status {
+    /// The call waits for its trunk.
+    Queued,
+    #[serde(untagged)]
+    Other(CallState),
+}
+
+/// Returns whether the application's state of a call shows that it waits for its trunk.
+pub(super) fn is_queued(app_state: &str) -> bool {
+    #[derive(Deserialize)]
+    struct Pacing {
+        is_queued: bool,
+    }
+
+    serde_json::from_str(app_state).is_ok_and(|Pacing { is_queued }| is_queued)
+}
 
 #[derive(Serialize)]
 pub(super) struct CallStatus {
     call: String,
     app: String,
-    status: CallState,
+    status: Status,
     from: String,
     to: String,
     age_s: u64,
@@ -34,11 +55,15 @@ pub(super) struct CallStatus {
 }
 
 impl CallStatus {
-    pub(super) fn new(call: Call, snapshot: Option<CallSnapshot>) -> Self {
+    pub(super) fn new(call: Call, is_queued: bool, snapshot: Option<CallSnapshot>) -> Self {
         Self {
             call: call.key,
             app: call.app,
-            status: call.state,
+            status: if is_queued {
+                Status::Queued
+            } else {
+                Status::Other(call.state)
+            },
             from: call.from,
             to: call.to,
             age_s: call.age_s,
@@ -61,6 +86,24 @@ pub(super) fn call_finder(node: &Node) -> AdminHandler {
     AdminHandler::with_node_api(Arc::new(node.clone()), info)
 }
 
+/// Finds a call of one of `apps`. That of another application is reported like an unknown one.
+pub(super) async fn find_call(
+    api: &Api,
+    apps: &[Arc<RemoteApp>],
+    key: CallId,
+) -> Result<CallResponse, HttpError> {
+    let is_allowed = |name: &str| apps.iter().any(|app| app.config.settings.name == name);
+    match api.call_finder.find_record(key, &[]).await {
+        Ok(found) if is_allowed(&found.call.app) => Ok(found),
+        // A member that did not respond may have the call.
+        Err(unreachable) if !unreachable.is_empty() => Err(HttpError(
+            StatusCode::SERVICE_UNAVAILABLE,
+            no_such_call(key, &unreachable),
+        )),
+        _ => Err(not_found("the application has no call with this key")),
+    }
+}
+
 pub(super) async fn get(
     State(api): State<Api>,
     Extension(client): Extension<ApiClient>,
@@ -69,15 +112,9 @@ pub(super) async fn get(
     let apps = client.allowed_apps(&api.apps, None, Right::Read)?;
     let key = parse_path_key(key)?;
 
-    let is_allowed = |name: &str| apps.iter().any(|app| app.config.settings.name == name);
-    let found = match api.call_finder.find_call(key, &[]).await {
-        Ok(found) if is_allowed(&found.call.app) => found,
-        // A member that did not respond may have the call.
-        Err(unreachable) if !unreachable.is_empty() => {
-            let reason = no_such_call(key, &unreachable);
-            return Ok(retry_later(StatusCode::SERVICE_UNAVAILABLE, reason));
-        }
-        _ => return Err(not_found("the application has no call with this key")),
+    let found = match find_call(&api, &apps, key).await {
+        Ok(found) => found,
+        Err(error) => return Ok(error_response(error)),
     };
 
     let mut snapshot = serde_json::from_str::<CallSnapshot>(&found.app_state).ok();
@@ -89,5 +126,6 @@ pub(super) async fn get(
         snapshot.state = None;
     }
 
-    Ok(Json(CallStatus::new(found.call, snapshot)).into_response())
+    let status = CallStatus::new(found.call, is_queued(&found.app_state), snapshot);
+    Ok(Json(status).into_response())
 }

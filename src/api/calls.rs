@@ -1,4 +1,4 @@
-//! The API routes that originate and signal calls.
+//! The API routes that originate, signal and end calls.
 //!
 //! After a 503 the outcome of a request is unknown, and the client may retry it on any member. A
 //! retry with the same `Idempotency-Key` neither starts a second call nor repeats a signal. A
@@ -12,7 +12,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json};
 use callring_apps::remote::task_payloads::RemoteSignal;
-use callring_proto::app::{OriginateError, SignalError, SignalRejection};
+use callring_proto::app::{OriginateError, Signal, SignalError, SignalRejection};
 use callring_proto::base::ids::CallId;
 use callring_runtime::http::server::tokens::Right;
 use callring_runtime::http::server::{
@@ -26,6 +26,7 @@ use serde_json::{Value, json};
 
 use super::Api;
 use super::auth::ApiClient;
+use super::call_status::find_call;
 
 /// The longest idempotency key, which must fit in a [`RemoteSignal`].
 const KEY_BYTES_MAX: usize = 128;
@@ -80,8 +81,45 @@ pub(super) async fn originate(
             );
             Ok(accepted(key))
         }
+        Err(error) => Ok(originate_failure(error)),
+    }
+}
+
+fn originate_failure(error: OriginateError) -> Response {
+    match error {
         // The application has rejected the request's body.
-        Err(OriginateError::Rejected(reason)) => Err(bad_request(reason)),
+        OriginateError::Rejected(reason) => bad_request(reason).into_response(),
+        OriginateError::Backlog(_) => retry_later(StatusCode::TOO_MANY_REQUESTS, error),
+        _ => retry_later(StatusCode::SERVICE_UNAVAILABLE, error),
+    }
+}
+
+/// Cancels a call that waits or rings, and hangs up one that is answered.
+pub(super) async fn end(
+    State(api): State<Api>,
+    Extension(client): Extension<ApiClient>,
+    key: PathParam,
+) -> Result<Response, HttpError> {
+    let apps = client.allowed_apps(&api.apps, None, Right::Call)?;
+    let key = parse_path_key(key)?;
+    // The core executes a hang-up for a call of any application, so the owner is checked here.
+    let app = match find_call(&api, &apps, key).await {
+        Ok(found) => found.call.app,
+        Err(error) => return Ok(error_response(error)),
+    };
+
+    match api.node.signal(key, Signal::HANG_UP).await {
+        Ok(()) => {
+            tracing::info!(
+                target: "callring::audit",
+                remote = %client.remote, by = client.name(), app, ?key,
+                "call ended"
+            );
+            Ok(accepted(key))
+        }
+        Err(error @ (SignalError::NoCall | SignalError::Ended)) => {
+            Err(not_found(error.to_string()))
+        }
         Err(error) => Ok(retry_later(StatusCode::SERVICE_UNAVAILABLE, error)),
     }
 }
@@ -181,4 +219,24 @@ fn accepted(key: CallId) -> Response {
 /// Returns an error response with `Retry-After: 1`.
 pub(super) fn retry_later(status: StatusCode, reason: impl ToString) -> Response {
     ([(RETRY_AFTER, "1")], HttpError(status, reason.to_string())).into_response()
+}
+
+/// Returns the response for an error. A 503 gets `Retry-After`.
+pub(super) fn error_response(error: HttpError) -> Response {
+    match error {
+        HttpError(status @ StatusCode::SERVICE_UNAVAILABLE, reason) => retry_later(status, reason),
+        error => error.into_response(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_backlog_is_429_with_retry_after() {
+        let response = originate_failure(OriginateError::Backlog("carrier".into()));
+        assert_eq!(response.status(), StatusCode::TOO_MANY_REQUESTS);
+        assert_eq!(response.headers()[RETRY_AFTER], "1");
+    }
 }

@@ -6,6 +6,7 @@ import { callDetail } from './call.js'
 import { badge, faint, h, link, mood, number, prose, span, table } from './dom.js'
 import { failureList } from './outcomes.js'
 import { activityPlots } from './plots.js'
+import { queueList } from './queues.js'
 import { roomList } from './rooms.js'
 import { activeCallList, pastCallList } from './search.js'
 import { trunkList } from './trunks.js'
@@ -246,7 +247,8 @@ async function list(isAsked) {
   const lists = {
     overview: { '#activity': activityPlots, '#trunks': trunkList, '#failures': failureList }, peers: { '#peer-list': trunkList },
     calls: { '#call': callDetail, '#call-list': activeCallList, '#rooms': roomList, '#past-calls': pastCallList },
-    registrations: { '#phones': phoneList, '#subscriptions': subscriptionList }
+    registrations: { '#phones': phoneList, '#subscriptions': subscriptionList },
+    queues: { '#queue-list': queueList }
   }[name]
   const isWanted = !$('main').hidden && (isAsked || !paused && !document.hidden)
   clearTimeout(nextList)
