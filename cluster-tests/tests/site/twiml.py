@@ -141,7 +141,7 @@ async def faults(site, app):
         [
             ((200, xml, b"<Response>\n<Say></Response>"), "12100", "line 2"),
             ((200, xml, b"<!DOCTYPE a><Response/>"), "12100", "a DTD is not allowed"),
-            ("\n\n<Enqueue>a</Enqueue>", "12100", "line 3: <Enqueue> is not supported"),
+            ("\n\n<Pay/>", "12100", "line 3: <Pay> is not supported"),
             (" " * 70_000, "11200", "larger than 65536 bytes"),
             ((500, {}, b""), "11200", "the status is 500"),
             ((307, {"Location": "/bad"}, b""), "11215", "more than 10 HTTP redirects"),

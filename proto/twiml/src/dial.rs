@@ -66,6 +66,11 @@ fn party_name(settings: &Settings, uri: &str) -> String {
     uri.to_owned()
 }
 
+/// Returns for how many seconds the callees of this `Dial` ring.
+pub(crate) fn ring_s(verb: &Element) -> u64 {
+    verb.number("timeout").unwrap_or(30)
+}
+
 /// Returns a verb that sends these DTMF digits.
 pub(crate) fn play_digits(digits: &str) -> Element {
     Element::new("Play", "").with_attribute("digits", digits)
@@ -220,7 +225,7 @@ impl Interpreter<'_> {
             ..Leg::default()
         };
 
-        let ring_s = verb.number("timeout").unwrap_or(30);
+        let ring_s = ring_s(verb);
         let mut arguments =
             json!({"to": destination.target, "headers": destination.headers, "ring_s": ring_s});
         if let Some(detect) = detect {
@@ -229,7 +234,7 @@ impl Interpreter<'_> {
         Ok(Callee { leg, arguments })
     }
 
-    /// Runs a `Dial` whose nouns are numbers, SIP URIs or clients.
+    /// Runs a `Dial` whose nouns are numbers, SIP URIs or clients, or whose noun is a queue.
     pub(crate) fn start_dial(&mut self, leg_name: &str, verb: Element) -> Result<(), String> {
         // An invalid `action` fails the verb now, before anything is dialled.
         self.resolve_action(leg_name, &verb)?;
@@ -257,7 +262,8 @@ impl Interpreter<'_> {
         let has_verbs = |noun: &Element| {
             noun.get("sendDigits").is_some() || noun.get("url").is_some_and(|url| !url.is_empty())
         };
-        let is_screened = verb.children.iter().any(has_verbs);
+        // The `url` of a `Queue` runs in the call of the dequeued caller.
+        let is_screened = verb.children[0].name != "Queue" && verb.children.iter().any(has_verbs);
 
         if !verb.flag("answerOnBridge", false) && self.leg(leg_name).answered_at.is_none() {
             self.command_for(leg_name, "answer", json!({}));
@@ -322,9 +328,14 @@ impl Interpreter<'_> {
         let is_screened = dialling.is_screened;
 
         for noun in &nouns {
-            match self.prepare_callee(leg_name, &verb, noun) {
-                Ok(callee) => self.dial_callee(leg_name, callee, is_screened),
-                Err(_) => return DialProgress::InvalidNoun,
+            let dialled = if noun.name == "Queue" {
+                self.dial_queue(leg_name, &verb, noun)
+            } else {
+                self.prepare_callee(leg_name, &verb, noun)
+                    .map(|callee| self.dial_callee(leg_name, callee, is_screened))
+            };
+            if dialled.is_err() {
+                return DialProgress::InvalidNoun;
             }
         }
 
@@ -370,6 +381,7 @@ impl Interpreter<'_> {
     /// Handles `answered` for a dialled leg: starts its time limit and recording, then its verbs.
     pub(crate) fn on_answered(&mut self, leg_name: &str) {
         self.mark_answered(leg_name);
+        self.note_dequeued_caller(leg_name);
         if let Some(options) = self.leg(leg_name).options_at_answer.take() {
             self.set_timer(
                 &format!("{LEG_LIMIT_TIMER}{leg_name}"),
@@ -522,8 +534,7 @@ impl Interpreter<'_> {
 
         let now = self.event_time();
         let is_bridged = dialling.bridged.as_deref() == Some(callee);
-        let sid = self.sid(callee);
-        let leg = self.leg(callee);
+        let leg = &self.session.legs[callee];
 
         let status = match &*leg.status {
             _ if is_bridged => "completed",
@@ -535,11 +546,11 @@ impl Interpreter<'_> {
         };
         let has_rung = status == "no-answer" && now >= leg.created_at + 1_000;
 
-        let mut extra_params = params([
-            ("DialCallSid", &sid),
+        let mut extra_params = self.callee_params(callee, status);
+        extra_params.extend(params([
             ("DialCallStatus", status),
             ("DialBridged", &is_bridged.to_string()),
-        ]);
+        ]));
         if is_bridged {
             extra_params.push(("DialCallDuration".into(), leg.duration(now).to_string()));
         }

@@ -57,8 +57,11 @@ impl Form {
         (!values.is_empty()).then(|| values.join(" "))
     }
 
-    /// Returns a numeric parameter, which must be from 1 to `max`.
-    pub(crate) fn number(&self, name: &str, max: u64) -> Result<Option<u64>, Invalid> {
+    /// Returns a numeric parameter.
+    ///
+    /// # Errors
+    /// If it is not a number from 1 to `max`.
+    pub fn number(&self, name: &str, max: u64) -> Result<Option<u64>, Invalid> {
         let parse = |text: &str| {
             text.parse()
                 .ok()

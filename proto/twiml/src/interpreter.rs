@@ -24,6 +24,7 @@ use crate::conference_end::ENDING;
 use crate::conversation::{self, CONVERSATION_RELAY};
 use crate::destination::Destination;
 use crate::document::Element;
+use crate::enqueue::QueueResult;
 use crate::numbers::{NumberingPlan, PhoneNumber};
 use crate::session::{Activity, Callback, Fetch, Leg, Program, Session};
 use crate::sid::{FIRST_LEG, call_sid, leg_number, room_name};
@@ -81,11 +82,21 @@ enum DocumentKind {
     Side,
     /// The document that a callee runs before it is bridged.
     Screening,
+    /// The document of an `Enqueue`'s `waitUrl`, which repeats.
+    QueueWait,
+    /// The document that a dequeued caller runs before it is bridged.
+    QueueAnnouncement,
 }
 
 impl DocumentKind {
     fn of(leg: &Leg) -> Self {
-        if leg.room.is_some() {
+        if let Some(enqueued) = &leg.queue {
+            if enqueued.is_announcing() {
+                Self::QueueAnnouncement
+            } else {
+                Self::QueueWait
+            }
+        } else if leg.room.is_some() {
             Self::Side
         } else if leg.is_callee {
             Self::Screening
@@ -97,8 +108,12 @@ impl DocumentKind {
     /// Checks that this kind of document may have the verb. The error is the text of a warning.
     fn check_verb(self, verb: &Element) -> Result<(), String> {
         let allowed = match self {
+            Self::Main if verb.name == "Leave" => {
+                return Err(verb.diagnostic("it is valid only in the `waitUrl` of an <Enqueue>"));
+            }
             Self::Main => return Ok(()),
-            Self::Side => "Say Play Pause Redirect",
+            Self::Side | Self::QueueAnnouncement => "Say Play Pause Redirect",
+            Self::QueueWait => "Say Play Pause Gather Redirect Hangup Leave",
             Self::Screening => "Say Play Pause Gather Record Redirect Hangup Reject Start Stop",
         };
 
@@ -159,6 +174,9 @@ pub(crate) struct Output {
     /// The recording that this response pauses with `PauseBehavior=skip`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) skipped_pause: Option<String>,
+    /// The note for the caller that this response's `dial` of a queue takes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) queue_note: Option<String>,
     /// Whether a leg with [`Leg::has_client_document`] dials or transfers.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     has_client_targets: bool,
@@ -503,6 +521,7 @@ impl<'a> Interpreter<'a> {
         if first_leg.is_some_and(|leg| leg.status == "queued") {
             self.on_created();
         }
+        self.update_positions();
 
         match kind {
             "incoming" => return self.on_incoming(),
@@ -530,7 +549,7 @@ impl<'a> Interpreter<'a> {
             .get(leg_name)
             .map(|leg| leg.activity.clone())
         else {
-            return;
+            return self.on_partner_event(leg_name, kind);
         };
         match (kind, activity) {
             ("left" | "failed", _) => self.on_ended(leg_name),
@@ -541,6 +560,8 @@ impl<'a> Interpreter<'a> {
             ("ringing", _) => self.update_status(leg_name, "ringing", "ringing", Vec::new()),
             ("detected", _) => self.on_detected(leg_name),
             ("streamed", _) => self.on_streamed(leg_name),
+            ("queued", _) => self.on_queued(leg_name),
+            ("dequeued", _) => self.on_dequeued(leg_name),
             ("conference_joined" | "conference_started" | "conference_left", _) => {
                 self.on_room_event(leg_name, kind);
             }
@@ -602,6 +623,10 @@ impl<'a> Interpreter<'a> {
             Some(Activity::Next) => self.run_next_verb(leg_name),
             Some(Activity::Fetch(fetch)) => self.fetch(leg_name, fetch),
             Some(Activity::Failed(reason)) => self.failure = Some(reason),
+            Some(Activity::Ending) if self.local_pair(leg_name).is_some() => {
+                self.on_ended(leg_name);
+                self.on_partner_event(leg_name, "left");
+            }
             // The leg is not waiting for its timer.
             _ => {}
         }
@@ -614,6 +639,10 @@ impl<'a> Interpreter<'a> {
     }
 
     pub(crate) fn hang_up(&mut self, leg_name: &str) {
+        if let Some([caller, _]) = self.local_pair(leg_name) {
+            return self.hang_up_local_callee(leg_name, &caller);
+        }
+
         self.command_for(leg_name, "hangup", json!({}));
         self.leg(leg_name).activity = Activity::Ending;
     }
@@ -639,6 +668,9 @@ impl<'a> Interpreter<'a> {
                 DocumentKind::Main => self.hang_up(leg_name),
                 DocumentKind::Side => self.on_side_document_ended(leg_name),
                 DocumentKind::Screening => self.bridge(leg_name),
+                DocumentKind::QueueWait | DocumentKind::QueueAnnouncement => {
+                    self.on_queue_document_ended(leg_name);
+                }
             };
         };
 
@@ -690,6 +722,7 @@ impl<'a> Interpreter<'a> {
             }
             CONVERSATION_RELAY => json!({"conversation": conversation::command_arguments(noun)}),
             "Recording" => return Ok(()),
+            "Queue" => return self.queue_note(leg_name, noun).map(drop),
             _ => {
                 self.target(leg_name, noun, "url", "method")?;
                 let to = Destination::of(self.settings, noun)?;
@@ -724,6 +757,8 @@ impl<'a> Interpreter<'a> {
                 self.start_conference(leg_name, verb)?;
             }
             "Dial" => self.start_dial(leg_name, verb)?,
+            "Enqueue" => self.start_enqueue(leg_name, verb)?,
+            "Leave" => self.leave_queue(leg_name, QueueResult::Leave),
             "Refer" => self.start_refer(leg_name, verb)?,
             "Connect" => self.connect_stream(leg_name, verb)?,
             "Start" | "Stop" => self.run_background_verb(leg_name, verb),
@@ -795,6 +830,7 @@ impl<'a> Interpreter<'a> {
             Activity::Dial(_) => self.on_parent_ended(leg_name),
             _ => {}
         }
+        self.end_enqueue(leg_name);
 
         // The timer without a prefix is the one that resumes the leg.
         let timers = ["", DIAL_LIMIT_TIMER, LEG_LIMIT_TIMER]
@@ -836,7 +872,7 @@ impl<'a> Interpreter<'a> {
         extra_params.extend(code.map(|code| ("SipResponseCode".to_owned(), code.to_string())));
         self.update_status(leg_name, status, "completed", extra_params);
 
-        if self.settings.has_storage {
+        if self.settings.has_storage && self.leg(leg_name).dialled_queue.is_none() {
             let account_sid = &self.settings.account_sid;
             let leg = &self.session.legs[leg_name];
             let resource = leg.resource(account_sid, self.event_text("call"), leg_name);

@@ -23,7 +23,9 @@ mod cookies;
 mod destination;
 mod detection;
 mod dial;
+mod dial_queue;
 mod document;
+mod enqueue;
 mod form;
 mod gather;
 mod interpreter;
@@ -43,16 +45,17 @@ mod webhook;
 
 pub use announcement::{Announcement, Prompt};
 pub use document::DOCUMENT_MAX;
+pub use enqueue::{QUEUE_SIZE_DEFAULT, check_queue_name};
 pub use form::{Form, Invalid};
 pub use interpreter::{Interpreter, Settings};
 pub use numbers::{NumberingPlan, PhoneNumber, plain_number};
 pub use outbound::{new_call, new_participant};
 pub use recording::new_recording;
-pub use resource::{CallState, complete_resource};
+pub use resource::{CallState, QueuedLeg, complete_resource};
 pub use sid::{
     EARLY_LEGS_MAX, RecordingName, Track, call_sid, conference_sid, is_shortened, is_sid,
-    late_leg_number, leg_name, leg_number, recorded_leg_numbers, recording_prefix, recording_sid,
-    room_name, transcription_sid,
+    late_leg_number, leg_name, leg_number, queue_sid, recorded_leg_numbers, recording_prefix,
+    recording_sid, room_name, transcription_sid,
 };
 pub use update::{RecordingUpdate, Update, check_update};
 pub use webhook::{API_VERSION, Effect, Params, Queued, Reply, Request, Target, date, parse_date};

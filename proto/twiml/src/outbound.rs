@@ -15,6 +15,9 @@ use crate::session::{Leg, Program, Session};
 use crate::sid::FIRST_LEG;
 use crate::vocabulary::{ROOM_CHARS_MAX, is_dtmf};
 
+/// The name of the timer event that reports the end of a call's wait for its trunk.
+const DIALLED_TIMER: &str = "dialled";
+
 /// Twilio's error codes.
 const NO_TO: u32 = 21_201;
 const INVALID_DIGITS: u32 = 21_206;
@@ -172,11 +175,19 @@ pub fn new_participant(
 }
 
 impl Interpreter<'_> {
-    /// Handles the first event of a call that the REST API has created. A new conference
-    /// participant runs its `<Dial><Conference>` at once, so that it waits in the room while its
-    /// endpoint rings.
+    /// Handles an event of a call that the REST API has created, and whose status is still
+    /// `queued`. It stays so while the call waits for its trunk. A new conference participant runs
+    /// its `<Dial><Conference>` at once, so that it waits in the room while its endpoint rings.
     pub(crate) fn on_created(&mut self) {
-        self.update_status(FIRST_LEG, "initiated", "initiated", Vec::new());
+        // The wait also ends when the call is cancelled or expires, and then no INVITE is sent.
+        let is_granted =
+            self.event_text("event") == "timer" && self.event_text("name") == DIALLED_TIMER;
+        let awaits_trunk = self.session.awaits_trunk || self.event["is_queued"] == true;
+        self.session.awaits_trunk = awaits_trunk && !is_granted;
+        if !self.session.awaits_trunk {
+            self.update_status(FIRST_LEG, "initiated", "initiated", Vec::new());
+        }
+
         if let Some(has_early_media) = self.session.early_media.take() {
             self.output.early_media = has_early_media.then(|| FIRST_LEG.to_owned());
             self.run_next_verb(FIRST_LEG);

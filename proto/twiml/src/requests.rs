@@ -109,7 +109,11 @@ impl Interpreter<'_> {
         let url_digest = digest(&fetch.target.url);
         let token = format!("{}-{number}-{url_digest:016x}", self.sid(leg));
 
-        let request = self.request_of(leg, &fetch.target, fetch.params.clone());
+        let mut extra_params = fetch.params.clone();
+        if let Some(enqueued) = &self.session.legs[leg].queue {
+            extra_params.extend(enqueued.side_params(&self.settings.account_sid, self.now));
+        }
+        let request = self.request_of(leg, &fetch.target, extra_params);
         Some((request, token))
     }
 
@@ -286,8 +290,9 @@ impl Interpreter<'_> {
     }
 
     /// Handles the failure of a request or of its document. A conference participant stays in its
-    /// room. Any other leg continues with its fallback URL if possible. Otherwise the leg is hung
-    /// up or, if it is the call's only leg, the `fallback` commands from the settings run.
+    /// room, and an `Enqueue` handles the failure itself. Any other leg continues with its fallback
+    /// URL if possible. Otherwise the leg is hung up or, if it is the call's only leg, the
+    /// `fallback` commands from the settings run.
     fn fail(&mut self, leg_name: &str, fetch: &Fetch, code: ErrorCode, reason: &str) {
         let reason = match fetch.target.shown() {
             // A document without a URL was passed to the REST API in the parameter `Twiml`.
@@ -309,6 +314,8 @@ impl Interpreter<'_> {
             // Only the document of `waitUrl`, `HoldUrl` or `AnnounceUrl` has failed, so the
             // participant stays in its conference.
             self.on_side_document_ended(leg_name);
+        } else if leg.queue.is_some() {
+            self.on_queue_document_failed(leg_name);
         } else if let Some(target) = fallback_url {
             // The fallback URL gets the failed request's parameters and supplies a new document.
             let mut extra_params = fetch.params.clone();

@@ -117,6 +117,15 @@ impl Leg {
     }
 }
 
+/// A leg that waits in a queue.
+#[derive(Clone, Debug)]
+pub struct QueuedLeg {
+    /// Its name.
+    pub name: String,
+    /// When it entered, in ms since the Unix epoch.
+    pub entered_at: u64,
+}
+
 /// A read-only view of a call's TwiML state, from which the REST API builds its resources.
 #[derive(Debug)]
 pub struct CallState {
@@ -148,6 +157,7 @@ impl CallState {
         self.session
             .legs
             .iter()
+            .filter(|(_, leg)| leg.dialled_queue.is_none())
             .map(|(name, leg)| leg.resource(&self.account_sid, &self.key, name))
             .collect()
     }
@@ -156,6 +166,19 @@ impl CallState {
     #[must_use]
     pub fn callees(&self, leg: &str) -> Vec<String> {
         self.session.callees(leg)
+    }
+
+    /// Returns the legs that wait in the queue with this name.
+    #[must_use]
+    pub fn legs_in_queue(&self, queue: &str) -> Vec<QueuedLeg> {
+        let waiting = self.session.legs.iter().filter_map(|(name, leg)| {
+            let enqueued = leg.queue.as_ref()?;
+            enqueued.waits_in(queue).then(|| QueuedLeg {
+                name: name.clone(),
+                entered_at: enqueued.entered_at,
+            })
+        });
+        waiting.collect()
     }
 
     /// Returns whether a leg is in a `Connect`.

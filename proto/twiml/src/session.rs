@@ -7,7 +7,7 @@
 //!
 //! A [`Session`] has a [`Leg`] for each party. A leg has a [`Program`], the verbs of its document
 //! that have not started, and an [`Activity`], which is the verb or step that it is in. While it is
-//! in a conference, it also has a [`Room`].
+//! in a conference, it also has a [`Room`], and during an `Enqueue` it is [`Enqueued`].
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -17,7 +17,9 @@ use crate::conference_callbacks::Sequencer;
 use crate::conference_end::EndedRoom;
 use crate::cookies::Cookies;
 use crate::detection::Detection;
+use crate::dial_queue::DialledQueue;
 use crate::document::Element;
+use crate::enqueue::Enqueued;
 use crate::prompts::PromptCursor;
 use crate::recording::RunningRecording;
 use crate::sid::{call_sid, leg_number};
@@ -54,6 +56,10 @@ pub(crate) struct Session {
     /// created. It is `None` for other calls, and after the participant's first event.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) early_media: Option<bool>,
+    /// Whether the call that the REST API has created has waited for its trunk, and has not been
+    /// dialled since.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) awaits_trunk: bool,
     /// The conference that a leg has most recently left. The call may still have to send callbacks
     /// for that conference, such as `conference-end`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -142,7 +148,7 @@ pub(crate) struct Dialling {
 /// What a leg is doing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Activity {
-    /// It is being dialled, is bridged as a callee, or is in a room.
+    /// It is being dialled, is bridged as a callee, or is in a room or a queue.
     #[default]
     Passive,
     /// The leg's timer will start the next verb.
@@ -292,6 +298,11 @@ pub(crate) struct Leg {
     pub(crate) listeners: Vec<Stream>,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) room: Option<Room>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) queue: Option<Enqueued>,
+    /// Set if it is the callee of a `Queue` noun.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) dialled_queue: Option<DialledQueue>,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) detection: Option<Detection>,
 }

@@ -7,6 +7,7 @@
 //! | `CA` | The call key, XOR the leg's number |
 //! | `CA` of a *late* leg | 20 of the call key, 8 of a marker, and 4 of the leg's number |
 //! | `CF` | 16 of the conference's ID, and 16 of a hash of the room's name |
+//! | `QU` | A hash of the account's SID and the queue's name |
 //! | `RE` | 16 of a hash of the call's or conference's SID, and 16 that identify the recording |
 //! | `TR` | Those of the transcribed recording |
 //!
@@ -145,6 +146,13 @@ pub fn conference_sid(room: &str, id: &str) -> String {
 pub(crate) fn conference_id_of(sid: &str) -> Option<u64> {
     let digits = sid.get(PREFIX_LEN..PREFIX_LEN + CONFERENCE_ID_DIGITS)?;
     u64::from_str_radix(digits, 16).ok()
+}
+
+/// Returns the `QueueSid` of an account's queue with this name.
+#[must_use]
+pub fn queue_sid(account_sid: &str, name: &str) -> String {
+    let [high, low] = [0, 1].map(|half| digest(&format!("{half} {account_sid} {name}")));
+    format!("QU{high:016x}{low:016x}")
 }
 
 /// Returns the prefix that the SIDs of all recordings of the call or conference `owner_sid` share.

@@ -44,6 +44,10 @@ pub struct Update {
     /// hang-up that the stream's bot may have sent.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_guarded: bool,
+    /// Whether the call rejects it unless the leg waits in a queue, from which no other update is
+    /// about to take it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_for_queue_member: bool,
 }
 
 /// Starts a recording, or with `Status` changes it.
@@ -223,6 +227,7 @@ impl Interpreter<'_> {
         }
 
         self.tear_down_dial(leg_name);
+        self.abandon_enqueue(leg_name);
         if let Some(room) = self.leg(leg_name).room.take() {
             self.leave_room(leg_name, room);
             self.command_for(leg_name, "stop", json!({"what": "conference"}));

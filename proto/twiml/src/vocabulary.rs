@@ -15,7 +15,8 @@ use crate::document::Element;
 const ELEMENTS: &[(&str, &str, &str)] = &[
     (
         "Response",
-        "Say Play Pause Gather Record Dial Redirect Hangup Reject Refer Connect Start Stop",
+        "Say Play Pause Gather Record Dial Redirect Hangup Reject Refer Connect Start Stop \
+         Enqueue Leave",
         "xmlns",
     ),
     ("Say", "", "loop=0..1000 voice language"),
@@ -35,7 +36,7 @@ const ELEMENTS: &[(&str, &str, &str)] = &[
     ),
     (
         "Dial",
-        "Number Sip Client Conference",
+        "Number Sip Client Conference Queue",
         "action method=GET|POST timeout=1..600 timeLimit=1..86400 callerId answerOnBridge? hangupOnStar? sequential? \
          record=do-not-record|false|true|record-from-answer|record-from-ringing|record-from-answer-dual|record-from-ringing-dual \
          trim=do-not-trim recordingStatusCallback recordingStatusCallbackMethod=GET|POST recordingStatusCallbackEvent \
@@ -71,6 +72,13 @@ const ELEMENTS: &[(&str, &str, &str)] = &[
          trim=do-not-trim statusCallback statusCallbackMethod=GET|POST statusCallbackEvent \
          recordingStatusCallback recordingStatusCallbackMethod=GET|POST recordingStatusCallbackEvent",
     ),
+    ("Queue", "", "url method=GET|POST"),
+    (
+        "Enqueue",
+        "",
+        "action method=GET|POST waitUrl waitUrlMethod=GET|POST maxQueueSize=1..5000",
+    ),
+    ("Leave", "", ""),
     ("Redirect", "", "method=GET|POST"),
     ("Hangup", "", ""),
     ("Reject", "", "reason=rejected|busy"),
@@ -111,12 +119,13 @@ const ELEMENTS: &[(&str, &str, &str)] = &[
     ("Parameter", "", "name value"),
 ];
 /// The elements of TwiML that callring lacks.
-const UNSUPPORTED: &str = "Application Assistant Autopilot Conversation Echo Enqueue Leave Pay \
-                           Queue Room Sim Sms VirtualAgent WhatsApp";
+const UNSUPPORTED: &str = "Application Assistant Autopilot Conversation Echo Pay Room Sim Sms \
+                           VirtualAgent WhatsApp";
 /// Those that it lacks and skips, because Twilio runs them beside the call.
 const UNSUPPORTED_IN_BACKGROUND: &str = "Siprec Transcription";
 /// The elements whose text has a meaning.
-const WITH_TEXT: &str = "Say Play Dial Number Sip Client Identity Conference Redirect";
+const WITH_TEXT: &str =
+    "Say Play Dial Number Sip Client Identity Conference Redirect Enqueue Queue";
 /// The maximum number of targets of one `Dial`.
 const NOUNS_MAX: usize = 10;
 /// The longest name of a conference.
@@ -198,7 +207,7 @@ fn skip_reason(element: &Element) -> Option<&'static str> {
     let has_text = !element.text.is_empty();
     Some(match &*element.name {
         "Play" if !has_text && element.get("digits").is_none() => "needs a URL or digits",
-        "Number" | "Sip" | "Client" | "Conference" if !has_text => "is empty",
+        "Number" | "Sip" | "Client" | "Conference" | "Queue" if !has_text => "is empty",
         "Sip" if !element.text.starts_with("sip:") && !element.text.starts_with("sips:") => {
             "needs a SIP URI"
         }
@@ -212,22 +221,22 @@ fn skip_reason(element: &Element) -> Option<&'static str> {
     })
 }
 
-/// Removes a verb's surplus nouns, each with a warning. A `Dial` has either one `Conference` or up
-/// to [`NOUNS_MAX`] other nouns, and `Refer` and `Connect` have one.
+/// Removes a verb's surplus nouns, each with a warning. A `Dial` has one `Conference`, one `Queue`
+/// or up to [`NOUNS_MAX`] other nouns, and `Refer` and `Connect` have one.
 fn limit_nouns(verb: &mut Element, warnings: &mut Vec<String>) {
-    let is_room = |noun: &Element| noun.name == "Conference";
+    let stands_alone = |noun: &Element| matches!(&*noun.name, "Conference" | "Queue");
     let limit = match &*verb.name {
         "Dial" if verb.children.is_empty() => {
             return warnings.push(verb.diagnostic("it has no target"));
         }
-        "Dial" if !is_room(&verb.children[0]) => NOUNS_MAX,
+        "Dial" if !stands_alone(&verb.children[0]) => NOUNS_MAX,
         "Dial" | "Refer" | "Connect" => 1,
         _ => return,
     };
 
     let mut count = 0;
     verb.children.retain(|noun| {
-        let fits = count < limit && (count == 0 || !is_room(noun));
+        let fits = count < limit && (count == 0 || !stands_alone(noun));
         if fits {
             count += 1;
         } else {
@@ -235,6 +244,17 @@ fn limit_nouns(verb: &mut Element, warnings: &mut Vec<String>) {
         }
         fits
     });
+}
+
+/// Returns the attribute or child with which an `Enqueue` or a `Queue` refers to TaskRouter.
+fn task_router_part(element: &Element) -> Option<&'static str> {
+    let has = |attribute| element.get(attribute).is_some_and(|sid| !sid.is_empty());
+    match &*element.name {
+        "Enqueue" if has("workflowSid") => Some("`workflowSid`"),
+        "Enqueue" if element.children.iter().any(|child| child.name == "Task") => Some("<Task>"),
+        "Queue" if has("reservationSid") => Some("`reservationSid`"),
+        _ => None,
+    }
 }
 
 /// Checks the children of an element, which may have those in `allowed`, and removes the invalid.
@@ -247,6 +267,11 @@ fn check_children(
         let start = format!("line {}: <{}>", child.line, child.name);
         if is_among(UNSUPPORTED, &child.name) {
             return Err(format!("{start} is not supported"));
+        }
+        if let Some(part) = task_router_part(&child) {
+            return Err(format!(
+                "{start} with {part} needs TaskRouter, which is not supported"
+            ));
         }
         if is_among(UNSUPPORTED_IN_BACKGROUND, &child.name) {
             warnings.push(format!("{start} is not supported, and is skipped"));

@@ -18,6 +18,7 @@ use axum::response::IntoResponse as _;
 use callring_apps::remote::task_payloads::RemoteSignal;
 use callring_proto::app::{OriginateError, SignalError, SignalRejection};
 use callring_proto::io::CallFilter;
+use callring_runtime::http::server::HttpError;
 use callring_runtime::util::{locked, wall};
 use callring_twiml::{
     CallState, EARLY_LEGS_MAX, Update, call_sid, check_update, complete_resource, date, is_sid,
@@ -43,9 +44,10 @@ const FILTERS: [(&str, &str); 4] = [
 ];
 /// The statuses of a leg that has not ended. No stored leg has one of them.
 const RUNNING_STATUSES: [&str; 3] = ["queued", "ringing", "in-progress"];
-/// The longest assumed time from a leg's creation to its answer. The storage lists legs by their
-/// creation, so a filter by `StartTime` must begin its search this much earlier.
-const RINGING_MAX_S: u64 = 3_600;
+/// The longest assumed time from a leg's creation to its answer: a day of waiting for its trunk,
+/// and an hour of ringing. The storage lists legs by their creation, so a filter by `StartTime`
+/// must begin its search this much earlier.
+const SETUP_MAX_S: u64 = 86_400 + 3_600;
 /// The longest assumed time from a leg's creation to its end, for a filter by `EndTime`.
 pub(super) const DURATION_MAX_S: u64 = 2 * 86_400;
 /// The largest assumed difference between the clocks of two members.
@@ -66,7 +68,7 @@ const CALL_NOT_PERMITTED: u32 = 21_215;
 /// Twilio's error code for a request that does not suit the state of its leg.
 pub(super) const INVALID_CALL_STATE: u32 = 21_220;
 /// Twilio's error code for a resource that cannot be deleted yet.
-const NOT_DELETABLE: u32 = 20_009;
+pub(super) const NOT_DELETABLE: u32 = 20_009;
 
 /// A call of this application that still exists in the cluster.
 pub(super) struct LiveCall {
@@ -167,6 +169,19 @@ fn not_in_progress() -> TwilioError {
         INVALID_CALL_STATE,
         "Call is not in-progress. Cannot redirect.",
     )
+}
+
+impl From<OriginateError> for TwilioError {
+    fn from(error: OriginateError) -> Self {
+        match error {
+            // The application has rejected the payload.
+            OriginateError::Rejected(reason) => Self::invalid(CALL_NOT_PERMITTED, reason),
+            OriginateError::Backlog(_) => {
+                HttpError(StatusCode::TOO_MANY_REQUESTS, error.to_string()).into()
+            }
+            _ => Self::unavailable(error.to_string()),
+        }
+    }
 }
 
 impl AccountRequest<'_> {
@@ -381,14 +396,8 @@ impl AccountRequest<'_> {
             .node
             .originate_once(app, &id, payload.to_string())
             .await;
-        let (key, is_new) = match originated {
-            Ok((key, is_new)) => (key.to_string(), is_new),
-            // The application has rejected the payload.
-            Err(OriginateError::Rejected(reason)) => {
-                return Err(TwilioError::invalid(CALL_NOT_PERMITTED, reason));
-            }
-            Err(error) => return Err(TwilioError::unavailable(error.to_string())),
-        };
+        let (key, is_new) = originated?;
+        let key = key.to_string();
 
         let initial = CallState::new(&self.settings().account_sid, &key, &payload["state"].take());
         if is_new {
@@ -422,7 +431,7 @@ impl AccountRequest<'_> {
         start.apply("start_time", &mut filter);
         end.apply("end_time", &mut filter);
         let mut selection = Selection {
-            earliest: (start.earliest().saturating_sub(RINGING_MAX_S))
+            earliest: (start.earliest().saturating_sub(SETUP_MAX_S))
                 .max(end.earliest().saturating_sub(DURATION_MAX_S)),
             latest: start.latest().min(end.latest()),
             filter,
@@ -605,4 +614,21 @@ fn narrow_to_lifetime(selection: &mut Selection, parent: &Value) {
     let time = |field| parent[field].as_str().and_then(parse_date);
     selection.earliest = selection.earliest.max(time("date_created").unwrap_or(0));
     selection.latest = selection.latest.min(time("end_time").unwrap_or(u64::MAX));
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::header::RETRY_AFTER;
+
+    use super::*;
+
+    #[test]
+    fn full_backlog_is_20429_with_retry_after() {
+        let error = TwilioError::from(OriginateError::Backlog("carrier".into()));
+        assert_eq!(error.code, 20_429);
+
+        let response = error.into_response();
+        assert_eq!(response.status(), StatusCode::TOO_MANY_REQUESTS);
+        assert_eq!(response.headers()[RETRY_AFTER], "1");
+    }
 }

@@ -3,7 +3,8 @@
 //!
 //! Each TwiML application appears as one Twilio account, which the account SID in the path selects.
 //! A SID is Twilio's identifier: two letters for its kind, and 32 hexadecimal digits. The kinds are
-//! `CA` (a leg of a call), `CF` (a conference), `RE` (a recording) and `TR` (a transcription).
+//! `CA` (a leg of a call), `CF` (a conference), `QU` (a queue), `RE` (a recording) and `TR` (a
+//! transcription).
 //!
 //! [`UnauthenticatedRequest::serve`] checks the password and reads the parameters. The result is an
 //! [`AccountRequest`], to which the module of each resource adds its handlers.
@@ -14,9 +15,11 @@ mod conferences;
 mod cors;
 mod dates;
 mod forms;
+mod members;
 mod numbers;
 mod pages;
 mod participants;
+mod queues;
 mod recordings;
 mod transcriptions;
 mod upstream;
@@ -26,7 +29,7 @@ use std::sync::{Arc, Mutex};
 
 use axum::body::Body;
 use axum::extract::{Path, Request, State};
-use axum::http::header::{AUTHORIZATION, CONNECTION, WWW_AUTHENTICATE};
+use axum::http::header::{AUTHORIZATION, CONNECTION, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
@@ -54,6 +57,8 @@ const INVALID_PARAMETER: u32 = 20_001;
 const PERMISSION_DENIED: u32 = 20_003;
 /// The error code for a plain HTTP status is this plus the status, such as 20404.
 const HTTP_STATUS_CODES: u32 = 20_000;
+/// The `Retry-After` of a 429, which a full backlog of outbound calls causes.
+const RETRY_AFTER_S: &str = "1";
 
 /// An error response in Twilio's format.
 struct TwilioError {
@@ -99,7 +104,9 @@ impl IntoResponse for TwilioError {
             (WWW_AUTHENTICATE, r#"Basic realm="callring""#),
             (CONNECTION, "close"),
         ]);
-        (status, challenge, body).into_response()
+        let retry =
+            (status == StatusCode::TOO_MANY_REQUESTS).then_some([(RETRY_AFTER, RETRY_AFTER_S)]);
+        (status, challenge, retry, body).into_response()
     }
 }
 
@@ -261,6 +268,15 @@ impl AccountRequest<'_> {
                 self.serve_participant(method, room, sid).await
             }
 
+            ("GET", ["Queues"]) => self.list_queues().await,
+            ("POST", ["Queues"]) => self.create_queue().await,
+            ("GET", ["Queues", sid]) => self.fetch_queue(sid).await,
+            ("POST", ["Queues", sid]) => self.update_queue(sid).await,
+            ("DELETE", ["Queues", sid]) => self.delete_queue(sid).await,
+            ("GET", ["Queues", queue, "Members"]) => self.list_members(queue).await,
+            ("GET", ["Queues", queue, "Members", sid]) => self.fetch_member(queue, sid).await,
+            ("POST", ["Queues", queue, "Members", sid]) => self.dequeue_member(queue, sid).await,
+
             ("GET", ["IncomingPhoneNumbers"] | ["IncomingPhoneNumbers", "Local"]) => {
                 self.list_numbers().await
             }
@@ -314,7 +330,7 @@ fn right_for(method: &Method, path: &[&str]) -> Right {
     match (method.as_str(), path) {
         ("GET", _) => Right::Read,
         // An update can make a call dial too.
-        ("POST", ["Calls", ..] | [.., "Participants"]) => Right::Call,
+        ("POST", ["Calls", ..] | [.., "Participants"]) | (_, ["Queues", ..]) => Right::Call,
         _ => Right::Signal,
     }
 }

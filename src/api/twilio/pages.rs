@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 
 use axum::Json;
-use axum::response::IntoResponse as _;
+use axum::response::{IntoResponse as _, Response};
 use callring_proto::base::sort::DynSort as _;
 use callring_webhooks::twiml::archive::{Entry, Filter, Kind, Listing, Position, Query};
 use serde_json::{Value, json};
@@ -27,7 +27,7 @@ const TOKEN_PREFIX: &str = "PA";
 pub(super) struct Page {
     /// The page's number, from 0.
     number: usize,
-    size: usize,
+    pub(super) size: usize,
     /// The position of the last resource on the previous page.
     after: Option<Position>,
 }
@@ -41,6 +41,14 @@ pub(super) struct Selection {
     pub(super) filter: Filter,
 }
 
+/// How the page after the requested one is found.
+pub(super) enum NextPage {
+    /// It begins after this position.
+    After(Position),
+    /// By its number alone, in a list that has an order of its own.
+    ByNumber,
+}
+
 /// A resource that may be on the page.
 enum Candidate {
     Running(Value),
@@ -52,8 +60,13 @@ impl Page {
     fn skipped(&self) -> usize {
         match self.after {
             Some(_) => 0,
-            None => self.number * self.size,
+            None => self.offset(),
         }
+    }
+
+    /// Returns the number of resources on the earlier pages.
+    pub(super) const fn offset(&self) -> usize {
+        self.number * self.size
     }
 
     /// Returns the number of resources to find. The one after the page shows that another follows.
@@ -189,7 +202,17 @@ impl AccountRequest<'_> {
         let resources = self
             .resources_of(shown.map(|(_, candidate)| candidate).collect())
             .await?;
+        Ok(self.page_response(name, &page, &resources, next_after.map(NextPage::After)))
+    }
 
+    /// Returns the response with the resources of a page, and the links to the other pages.
+    pub(super) fn page_response(
+        &self,
+        name: &str,
+        page: &Page,
+        resources: &[Value],
+        next: Option<NextPage>,
+    ) -> Response {
         let filters = self.filter_query();
         let uri = |number: usize, after: Option<Position>| {
             let path = self.uri.path();
@@ -200,7 +223,12 @@ impl AccountRequest<'_> {
             format!("{path}?{filters}PageSize={size}&Page={number}{token}")
         };
 
-        let start = page.number * page.size;
+        let next_uri = next.map(|next| match next {
+            NextPage::After(position) => uri(page.number + 1, Some(position)),
+            NextPage::ByNumber => uri(page.number + 1, None),
+        });
+
+        let start = page.offset();
         let body = json!({
             "page": page.number,
             "page_size": page.size,
@@ -210,9 +238,9 @@ impl AccountRequest<'_> {
             "uri": uri(page.number, page.after.clone()),
             "first_page_uri": uri(0, None),
             "previous_page_uri": page.number.checked_sub(1).map(|number| uri(number, None)),
-            "next_page_uri": next_after.map(|next_after| uri(page.number + 1, Some(next_after))),
+            "next_page_uri": next_uri,
         });
-        Ok(Json(body).into_response())
+        Json(body).into_response()
     }
 
     /// Returns the resources of a page, in the order of the list.

@@ -36,7 +36,7 @@ const UNFORWARDED_HEADERS: &str = "connection content-length expect host keep-al
 pub(super) fn is_unimplemented(twiml: &Twiml, path: &[&str]) -> bool {
     let kind = path.first().and_then(|first| first.split('.').next());
     match kind.unwrap_or_default().to_ascii_lowercase().as_str() {
-        "calls" | "conferences" | "recordings" | "transcriptions" => false,
+        "calls" | "conferences" | "queues" | "recordings" | "transcriptions" => false,
         "incomingphonenumbers" => twiml.config.settings.numbers.is_empty(),
         _ => true,
     }

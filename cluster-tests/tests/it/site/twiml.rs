@@ -6,6 +6,7 @@ scenarios! {
     "twiml-conferences" => conference_has_one_sid_and_numbered_callbacks,
     "twiml-rights" => update_from_the_network_dials_nothing_without_dial_to,
     "twiml-hunt-group" => callbacks_and_records_of_71_legs_survive_owner_failure,
+    "twiml-queues" => queue_keeps_its_members_in_order_across_a_kill,
     "lists-kill" => lists_omit_nothing_silently_after_a_kill_or_in_a_handover,
     "lists-many" => pages_have_each_running_call_once,
 

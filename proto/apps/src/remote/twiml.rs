@@ -6,6 +6,7 @@
 //! and may have to interrupt the interpreter's HTTP request for that leg.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use callring_app::{Callee, Command as CoreCommand, SignalRejection, Source, Task};
@@ -36,7 +37,8 @@ fn interrupted_by(body: &Value) -> impl Iterator<Item = &Value> {
 ///
 /// `interrupted` lists the legs that a queued update is about to interrupt. The interpreter starts
 /// nothing for those legs until it has handled that update. `congested` is set while too many
-/// callbacks wait.
+/// callbacks wait. `queues` has each leg that waits in a queue, with its position once that is
+/// known, and `is_queued` is set while the call waits for its trunk.
 pub(super) fn event_fields(state: &State) -> String {
     let mut legs = Vec::new();
     for signal in state.events.inbox.events("signal") {
@@ -52,10 +54,10 @@ pub(super) fn event_fields(state: &State) -> String {
     }
 
     let standings = state.parties.iter().filter_map(|party| {
-        let standing = party.queue_wait()?.standing(state.last_event_at)?;
+        let standing = party.queue_wait()?.standing(state.last_event_at);
         Some((party.name(), standing))
     });
-    let standings = std::collections::BTreeMap::from_iter(standings);
+    let standings = BTreeMap::from_iter(standings);
     if !standings.is_empty() {
         let json = serde_json::to_string(&standings).expect("all keys are strings");
         fields.extend([r#","queues":"#, &json]);
@@ -67,6 +69,22 @@ pub(super) fn event_fields(state: &State) -> String {
 }
 
 impl State {
+    /// Returns whether this leg waits in a queue, and no accepted update is about to take it out.
+    fn is_available_member(&self, leg: &str) -> bool {
+        let in_flight = self
+            .events
+            .in_flight
+            .iter()
+            .map(|in_flight| &in_flight.event);
+        let mut signals = self.events.inbox.events("signal").chain(in_flight);
+        let is_leaving = signals.any(|signal| {
+            interrupted_by(&signal.to_json()["body"]).any(|interrupted| interrupted == leg)
+        });
+
+        let party = self.parties.by_name(leg).map(|id| &self.parties[id]);
+        !is_leaving && party.is_some_and(|party| party.queue_wait().is_some())
+    }
+
     /// Notes whether the interpreter's state has a URL with a password.
     pub(super) fn note_password(&mut self) {
         // `hide_passwords` copies the text only if it has something to hide.
@@ -168,10 +186,14 @@ impl EventContext<'_> {
     }
 
     /// Returns why this signal is rejected, if it is an update of a leg that has ended or is being
-    /// hung up, or a hang-up that the leg's bot may have sent by mistake.
+    /// hung up, an update of a queue's member that has left, or a hang-up that the leg's bot may
+    /// have sent by mistake.
     pub(super) fn reject_update(&mut self, body: &Value) -> Option<SignalRejection> {
         let update = &body["twilio"];
         let leg = update["leg"].as_str().filter(|_| self.is_twiml)?;
+        if update["is_for_queue_member"] == true && !self.state.is_available_member(leg) {
+            return Some(SignalRejection::Forbidden);
+        }
 
         let State {
             parties, streams, ..

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::fuzz_target::{self, respond, run};
 
-const VERBS: [&str; 12] = [
+const VERBS: [&str; 15] = [
     r#"<Say voice="a" language="de" loop="2">One. <break/>Two &amp; three</Say>"#,
     r#"<Play digits="1wW#">a.mp3</Play><Pause length="0"/>"#,
     r#"<Gather numDigits="2" finishOnKey="" timeout="0"><Say>a</Say><Pause length="70"/></Gather>"#,
@@ -17,6 +17,9 @@ const VERBS: [&str; 12] = [
     r#"<Connect action="/c"><Stream url="wss://a"><Parameter name="a" value="b"/></Stream></Connect>"#,
     "<Refer><Sip>sip:a@b?X-A=1</Sip></Refer>",
     r#"<Redirect method="GET">../b?c=d</Redirect>"#,
+    r#"<Enqueue waitUrl="/w" action="/a" maxQueueSize="2">a b</Enqueue><Leave/>"#,
+    r#"<Enqueue waitUrl="a.mp3">a</Enqueue>"#,
+    r#"<Dial action="/a"><Queue url="/u">a b</Queue></Dial>"#,
     "<Reject/><Hangup/>",
 ];
 
@@ -57,7 +60,22 @@ fn each_fault_is_reported_with_its_line() {
         ),
         ("<Pay/>", "line 2: <Pay> is not supported"),
         ("<Gather input='speech'/>", "speech needs `stt_url`"),
-        ("<Dial><Queue>a</Queue></Dial>", "<Queue> is not supported"),
+        (
+            "<Enqueue workflowSid='WW1'/>",
+            "line 2: <Enqueue> with `workflowSid` needs TaskRouter",
+        ),
+        (
+            "<Enqueue><Task>{}</Task></Enqueue>",
+            "<Task> needs TaskRouter",
+        ),
+        (
+            "<Dial><Queue reservationSid='WR1'/></Dial>",
+            "`reservationSid` needs TaskRouter",
+        ),
+        (
+            "<Dial><Queue>a</Queue><Number>1</Number></Dial>",
+            "<Number>: its verb has too many nouns",
+        ),
         (
             "<Say loop='x'>a</Say>",
             "line 2: `loop` of <Say> must be 0 to 1000, and is ignored",

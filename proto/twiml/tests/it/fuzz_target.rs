@@ -82,8 +82,24 @@ fn event_of(byte: u8) -> Value {
         ["Url", "https://a/"],
     ];
     let digits = ["", "1", "*", "12"][usize::from(other)];
+    let note = json!({"target": {"url": "https://a/"}, "call_sid": "CA1"}).to_string();
+
+    // The events of queues replace those of rooms in the bytes that repeat the leg `caller`.
+    let kind = KINDS[usize::from(byte & 15)];
+    let (kind, leg, reason) = match (byte >> 4 & 3, kind) {
+        (3, "conference_joined") => ("queued", leg, ""),
+        (3, "conference_started") => ("dequeued", leg, "connected"),
+        (3, "conference_left") => (
+            "dequeued",
+            leg,
+            ["full", "stopped", "left", "joined"][usize::from(other)],
+        ),
+        (3, "answered" | "left") => (kind, "agent", ""),
+        _ => (kind, leg, "time"),
+    };
     json!({
-        "event": KINDS[usize::from(byte & 15)], "leg": leg, "name": leg, "digits": digits, "why": "time",
+        "event": kind, "leg": leg, "name": leg, "digits": digits, "why": reason,
+        "note": (other > 1).then_some(note),
         "body": {"twilio": {"leg": leg, "form": [form[usize::from(other)]]}},
         "legs": {"caller": "up", "dialled1": "up", "dialled2": "dialing"},
     })

@@ -71,7 +71,7 @@ pub(super) fn twiml_settings() -> callring_twiml::Settings {
     }
 }
 
-fn received(request: callring_twiml::Request) -> Received {
+pub(super) fn received(request: callring_twiml::Request) -> Received {
     let path = request.target.url.trim_start_matches(BASE).to_owned();
     (path, request.params.into_iter().collect())
 }

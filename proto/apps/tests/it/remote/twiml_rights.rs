@@ -24,9 +24,9 @@ fn reaches_target(
     };
     let mut call = TwimlCall::incoming_with(settings, &format!("{WAIT}<Redirect>/own</Redirect>"));
     let later = format!("{WAIT}<Redirect>/client</Redirect>");
-    // `Enqueue` fails the document, which leads to the fallback URL.
+    // `Pay` fails the document, which leads to the fallback URL.
     let own = match param.0 {
-        "FallbackUrl" => "<Enqueue>a</Enqueue>",
+        "FallbackUrl" => "<Pay/>",
         _ => verb,
     };
     for (path, verbs) in [("/own", own), ("/client", verb), ("/later", &later)] {

@@ -18,7 +18,7 @@ const PAGES: usize = 6;
 const PATIENCE_S: u32 = 600;
 
 /// `NEXT` stands for a later document, and `SIP` for a callee with a status callback.
-const VERBS: [&str; 33] = [
+const VERBS: [&str; 36] = [
     "<Gather input='speech' timeout='2' action='NEXT'><Say>a</Say><Say voice='v'>b</Say></Gather>",
     "<Gather input='dtmf speech' bargeIn='false' speechTimeout='x' action='NEXT'><Say>a</Say></Gather>",
     "<Record maxLength='3' action='NEXT' transcribeCallback='/text'/>",
@@ -49,7 +49,10 @@ const VERBS: [&str; 33] = [
     "<Refer action='NEXT'><Sip>sip:CALLEE</Sip></Refer>",
     "<Redirect>NEXT</Redirect>",
     "<Redirect>NEXT</Redirect>",
-    "<Enqueue>a</Enqueue>",
+    "<Enqueue waitUrl='/leave' action='NEXT'>a</Enqueue>",
+    "<Dial timeout='4' timeLimit='5' action='NEXT'><Queue>a</Queue></Dial>",
+    "<Leave/>",
+    "<Pay/>",
     "<Reject/>",
     "<Hangup/>",
 ];
@@ -96,6 +99,8 @@ fn start(rng: &mut Chance) -> TwimlCall {
         _ => TwimlCall::incoming(""),
     };
     call.pages.insert("/voice".into(), document(rng, 0));
+    call.pages
+        .insert("/leave".into(), "<Say>a</Say><Leave/>".into());
     for page in 1..PAGES {
         call.pages.insert(format!("/{page}"), document(rng, page));
     }
