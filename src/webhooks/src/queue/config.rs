@@ -23,7 +23,7 @@ declare_keys! {
     /// Default: none.
     const QUEUE: Key<Json> = Key::json("queue")
         .sharing(Sharing::Presence)
-        .example(r#"{ agents = ["registered:201@sip.example.com"] }"#);
+        .example(r#"{ agents = ["sip:201@10.0.0.21"] }"#);
 }
 
 /// The keys that also apply to an application that responds to its own events.
