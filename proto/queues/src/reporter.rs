@@ -17,6 +17,8 @@ use crate::ticket::{CallerStage, Role, Ticket};
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the tickets of a call that has moved wait for its next owner's report.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long an agent gets no caller after its call has moved.
+const MOVE_DELAY: Duration = Duration::from_secs(1);
 /// How long a call without tickets is reported, so that it overrides its previous owner's report.
 pub(crate) const TOMBSTONE_LIFETIME: Duration = Duration::from_secs(30);
 const FACTS_PER_REPORT: usize = 256;
@@ -170,7 +172,14 @@ impl Reporter {
 
     /// Notes that the shard no longer has a call. Its tickets stay until its next owner reports.
     pub fn on_call_gone(&mut self, key: CallId, now: Instant) {
+        // An ended call has no legs. These continue at its next owner, whose report may be later.
+        for identity in self.agents_by_call.get(&key).into_iter().flatten() {
+            if let Some(agent) = self.agents.get_mut(identity) {
+                agent.wraps_up_until = agent.wraps_up_until.max(Some(now + MOVE_DELAY));
+            }
+        }
         self.set_agents(key, &[], now);
+
         if let Some(call) = self.calls.get(&key)
             && call.expires_at.is_none()
         {

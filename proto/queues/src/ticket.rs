@@ -124,6 +124,12 @@ pub enum CallerStage {
 }
 
 impl CallerStage {
+    /// Adds agents to those that ring.
+    pub fn add_ringing(&mut self, agents: &[Agent]) {
+        let added = agents.iter().map(|agent| &agent.identity);
+        *self = Self::Ringing(self.agents().iter().chain(added).cloned().collect());
+    }
+
     /// Returns the identities of the agents that no other caller may get.
     #[must_use]
     pub fn agents(&self) -> &[String] {

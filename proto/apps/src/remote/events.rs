@@ -42,6 +42,9 @@ pub(super) enum AppEvent<'a> {
         queued_call: Option<String>,
         #[serde(skip_serializing_if = "Option::is_none")]
         queued_ms: Option<Ms>,
+        /// That caller's leg, which only the TwiML interpreter gets.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        queued_leg: Option<&'a str>,
     },
     Detected {
         answered_by: AnsweredBy,

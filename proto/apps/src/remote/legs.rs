@@ -675,7 +675,7 @@ impl<'a> Legs<'a> {
 
     /// Returns the latest SDP of the party's partner, if there is any.
     fn partner_sdp(&self, party_id: PartyId) -> Option<Bytes> {
-        let partner = self.parties.partner_of(party_id)?;
+        let partner = self.parties.dialled_for(party_id)?;
         let open = self.leg(partner)?.open_invite();
         let sdp = match open.filter(|(_, invite)| !invite.sdp().is_empty()) {
             Some((_, invite)) => Bytes::copy_from_slice(invite.sdp()),
@@ -688,7 +688,7 @@ impl<'a> Legs<'a> {
     /// the discard port.
     pub(super) fn offer_without_engine(&self, party_id: PartyId) -> Bytes {
         let (Some(partner), Some(sdp)) = (
-            self.parties.partner_of(party_id),
+            self.parties.dialled_for(party_id),
             self.partner_sdp(party_id),
         ) else {
             return discard_media().offer().into();

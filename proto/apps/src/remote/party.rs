@@ -774,6 +774,14 @@ impl Parties {
         self[party_id].partner.is_some() || !self.paired_with(party_id).is_empty()
     }
 
+    /// Returns the party's partner, or the caller for which a queue is dialling the party.
+    pub(super) fn dialled_for(&self, party_id: PartyId) -> Option<PartyId> {
+        match &self[party_id].queue_attempt {
+            Some(attempt) if self[party_id].is_dialing() => self.by_number(attempt.caller),
+            _ => self.partner_of(party_id),
+        }
+    }
+
     /// Returns whether the call has or has had a party with this name.
     pub(super) fn has_had(&self, name: &str) -> bool {
         self.by_name(name).is_some() || self.names.iter().any(|known| known == name)

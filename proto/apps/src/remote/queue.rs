@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use callring_app::queues::{
-    Assignment, Caller, CallerStage, Instruction, Miss, Order, Position, QueueName, Role,
+    Assignment, Caller, CallerStage, Instruction, Miss, Order, Position, QueueName, Role, Strategy,
 };
 use callring_app::{Command, HangupOptions};
 
@@ -18,7 +18,7 @@ use super::events::AppEvent;
 use super::inbox::InboxEntry;
 use super::legs::Legs;
 use super::party::{FAILED, LOST, Party, PartyId};
-use super::queue_ticket::{QueueAttempt, QueueEntry, new_ticket};
+use super::queue_ticket::{QueueAttempt, QueueEntry, TakenCaller, new_ticket};
 use super::setup::LegSetup;
 use super::stream_end_cause::StreamEnd;
 use super::{pacing, queue_taker};
@@ -188,10 +188,7 @@ pub(super) fn on_order(setup: &mut LegSetup<'_>, order: Order) {
             }
         }
         Instruction::Refuse if entry.ticket.place.is_none() => leave(legs, party_id, "full"),
-        Instruction::Assign(revision, assignment)
-            if revision == entry.ticket.revision
-                && entry.caller().stage == CallerStage::Waiting =>
-        {
+        Instruction::Assign(revision, assignment) if revision == entry.ticket.revision => {
             accept(setup, party_id, assignment);
         }
         Instruction::Refuse | Instruction::Assign(..) => {}
@@ -270,8 +267,7 @@ fn accept(setup: &mut LegSetup<'_>, party_id: PartyId, assignment: Assignment) {
 
     match assignment {
         Assignment::Agents(agents) => {
-            let identities = agents.iter().map(|agent| agent.identity.clone());
-            caller.stage = CallerStage::Ringing(identities.collect());
+            caller.stage.add_ringing(&agents);
             let ring_s = Some(Seconds(caller.ring.ring_ms));
             for agent in agents {
                 let dial = Dial {
@@ -290,7 +286,12 @@ fn accept(setup: &mut LegSetup<'_>, party_id: PartyId, assignment: Assignment) {
         Assignment::Taker(taker, note) => {
             caller.stage = CallerStage::Connecting(taker);
             entry.note = note;
-            let (dial, target) = queue_taker::dial(taker, setup.legs.call.id(), waited);
+            let caller = TakenCaller {
+                call: setup.legs.call.id(),
+                waited_ms: waited,
+                leg: (setup.legs.is_twiml).then(|| setup.legs.parties[party_id].name().to_owned()),
+            };
+            let (dial, target) = queue_taker::dial(taker, caller);
             let attempt = QueueAttempt {
                 caller: number,
                 agent: None,
@@ -423,10 +424,14 @@ pub(super) fn on_replaced(legs: &mut Legs<'_>, party_id: PartyId) {
 }
 
 pub(super) fn on_timer(legs: &mut Legs<'_>, party_id: PartyId) {
-    if let Some(entry) = &mut legs.parties[party_id].queue {
-        entry.is_overdue |= entry
+    if let Some(entry) = &mut legs.parties[party_id].queue
+        && entry
             .deadline()
-            .is_some_and(|deadline| deadline <= legs.now);
+            .is_some_and(|deadline| deadline <= legs.now)
+    {
+        entry.is_overdue = true;
+        // No further agents join those that ring, or the ringing might never end.
+        entry.revise().ring.strategy = Strategy::LongestIdle;
     }
     pacing::on_timer(legs, party_id);
 }

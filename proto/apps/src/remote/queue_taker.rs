@@ -7,7 +7,6 @@
 use callring_app::internal_dialog::uri_for;
 use callring_app::queues::{QueueName, Role, TicketId};
 use callring_app::{Message, Reply, RequestId};
-use callring_base::ids::CallId;
 use serde::{Deserialize, Serialize};
 
 use super::arguments::StringList;
@@ -15,10 +14,10 @@ use super::commands::Dial;
 use super::enqueue_command::QUEUE_PREFIX;
 use super::legs::Legs;
 use super::party::{Party, PartyId};
-use super::queue_ticket::{DialWait, new_ticket};
+use super::queue_ticket::{DialWait, TakenCaller, new_ticket};
 use super::replacement;
 use super::setup::LegSetup;
-use crate::common::{Headers, Ms};
+use crate::common::Headers;
 use crate::routing::dialler::internal::{
     InternalTarget, NOT_REPLACEABLE, QUEUE_FIELD, ReplacementRequest,
 };
@@ -31,8 +30,7 @@ const TAKER_URI: &str = "sip:queue@callring.invalid";
 struct Connection {
     /// The number of the taker's ticket.
     ticket: u32,
-    caller: CallId,
-    waited_ms: Ms,
+    caller: TakenCaller,
 }
 
 /// Makes a party wait for a caller, if its target is a queue.
@@ -61,8 +59,8 @@ pub(super) fn start(legs: &mut Legs<'_>, party_id: PartyId, note: Option<String>
     }
 }
 
-/// Returns the command and the target with which the call `caller` dials a taker.
-pub(super) fn dial(taker: TicketId, caller: CallId, waited_ms: Ms) -> (Dial, InternalTarget) {
+/// Returns the command and the target with which the call of `caller` dials a taker.
+pub(super) fn dial(taker: TicketId, caller: TakenCaller) -> (Dial, InternalTarget) {
     let target = InternalTarget {
         uri: uri_for(taker.call),
         party: TAKER_URI.to_owned(),
@@ -72,7 +70,6 @@ pub(super) fn dial(taker: TicketId, caller: CallId, waited_ms: Ms) -> (Dial, Int
     let connection = Connection {
         ticket: taker.number,
         caller,
-        waited_ms,
     };
     let connection = serde_json::to_string(&connection).expect("all keys are strings");
 
@@ -111,7 +108,7 @@ pub(super) fn on_invite(setup: &mut LegSetup<'_>, id: RequestId, invite: &Messag
     };
 
     if let Some(wait) = &mut legs.parties[party_id].dial_wait {
-        wait.taken = Some((connection.caller, connection.waited_ms));
+        wait.taken = Some(connection.caller);
     }
     replacement::pick_up(setup, party_id, id);
     true

@@ -102,9 +102,17 @@ pub(crate) struct DialWait {
     /// Whether the INVITE to the granted trunk has been sent, so that the trunk counts the leg.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) is_dialled: bool,
-    /// The call of the caller that a taker has got, and that caller's wait.
     #[serde(skip)]
-    pub(super) taken: Option<(CallId, Ms)>,
+    pub(super) taken: Option<TakenCaller>,
+}
+
+/// The caller that a taker has got.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct TakenCaller {
+    pub(super) call: CallId,
+    pub(super) waited_ms: Ms,
+    /// The name of its leg in a TwiML call, which determines its `CallSid`.
+    pub(super) leg: Option<String>,
 }
 
 impl DialWait {

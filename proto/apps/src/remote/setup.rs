@@ -315,14 +315,11 @@ impl LegSetup<'_> {
     /// the caller if that stays in the room.
     fn dialled_for(&self, party_id: PartyId) -> Option<&Party> {
         let parties = &*self.legs.parties;
-        if let Some(partner) = parties.partner_of(party_id) {
+        if let Some(partner) = parties.dialled_for(party_id) {
             return Some(&parties[partner]);
         }
 
         let party = &parties[party_id];
-        if let Some(attempt) = &party.queue_attempt {
-            return Some(&parties[parties.by_number(attempt.caller)?]);
-        }
         let room = party.room().filter(|_| party.is_successor)?;
         parties
             .iter()
@@ -576,8 +573,9 @@ impl LegSetup<'_> {
             _ => AppEvent::Answered {
                 status,
                 to,
-                queued_call: taken.map(|(key, _)| key.to_string()),
-                queued_ms: taken.map(|(_, waited)| waited),
+                queued_call: taken.as_ref().map(|taken| taken.call.to_string()),
+                queued_ms: taken.as_ref().map(|taken| taken.waited_ms),
+                queued_leg: taken.as_ref().and_then(|taken| taken.leg.as_deref()),
             },
         };
 

@@ -3,6 +3,7 @@
 
 mod audio_model;
 mod audio_model_sequences;
+mod call_queues;
 mod cdr;
 mod clients;
 mod conferences;
@@ -33,6 +34,8 @@ mod streams;
 mod twiml;
 mod twiml_call;
 mod twiml_callbacks;
+mod twiml_cluster;
+mod twiml_queues;
 mod twiml_rights;
 mod twiml_sequences;
 mod twiml_verbs;

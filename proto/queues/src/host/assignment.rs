@@ -10,7 +10,7 @@ use crate::limits::RINGING_MAX;
 use crate::message::Body;
 use crate::shard::{Effect, Environment, Outbox};
 use crate::ticket::{
-    Agent, Assignment, Caller, CallerStage, Instruction, Order, Role, Strategy, TicketId,
+    Agent, Assignment, Caller, CallerStage, Instruction, Order, QueueName, Role, Strategy, TicketId,
 };
 
 impl Host {
@@ -64,6 +64,30 @@ impl Host {
                 heads.extend(self.queues.get(&name).and_then(first));
             }
         }
+
+        for name in &marked {
+            if let Some((id, assignment)) = self.further_agents(name, now) {
+                self.assign(id, assignment);
+            }
+        }
+    }
+
+    /// Returns the agents that have become free while all others ring for a queue's first caller,
+    /// if no caller is left without an assignment.
+    fn further_agents(&self, name: &QueueName, now: Instant) -> Option<(TicketId, Assignment)> {
+        let queue = self.queues.get(name)?;
+        let id = queue.callers.first_key_value()?.0.id;
+        let entry = &self.tickets.entries[&id];
+        let caller = entry.caller()?;
+
+        let takes_more = queue.unassigned.is_empty()
+            && entry.assignment.is_none()
+            && caller.ring.strategy == Strategy::All
+            && matches!(caller.stage, CallerStage::Ringing(_));
+        if !takes_more {
+            return None;
+        }
+        Some((id, self.free_agents(queue, caller, now)?))
     }
 
     fn free_taker(&self, queue: &Queue, caller: TicketId, now: Instant) -> Option<Assignment> {
@@ -93,7 +117,7 @@ impl Host {
         let count = match caller.ring.strategy {
             Strategy::LongestIdle if !free.first()?.0.is_unreachable => 1,
             // Unreachable agents are tried together, so that the caller waits for only one timeout.
-            Strategy::LongestIdle | Strategy::All => RINGING_MAX,
+            Strategy::LongestIdle | Strategy::All => RINGING_MAX - caller.stage.agents().len(),
         };
         let agents = free
             .into_iter()
@@ -118,8 +142,7 @@ impl Host {
         self.update(id, |entry| {
             match (&mut entry.ticket.role, &assignment) {
                 (Role::Caller(caller), Assignment::Agents(agents)) => {
-                    let identities = agents.iter().map(|agent| agent.identity.clone());
-                    caller.stage = CallerStage::Ringing(identities.collect());
+                    caller.stage.add_ringing(agents);
                 }
                 (Role::Caller(caller), Assignment::Taker(taker, _)) => {
                     caller.stage = CallerStage::Connecting(*taker);

@@ -79,9 +79,9 @@ impl Queue {
         u32::try_from(self.callers.len()).unwrap_or(u32::MAX)
     }
 
-    /// Returns the limit for a caller that has this limit of its own.
+    /// Returns the limit for a caller that has this limit of its own. A stored limit replaces it.
     pub(super) fn max_for(&self, max: u32) -> u32 {
-        max.min(self.stored_max.unwrap_or(CALLERS_MAX))
+        self.stored_max.unwrap_or(max)
     }
 
     pub(super) fn max(&self) -> u32 {

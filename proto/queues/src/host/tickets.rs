@@ -218,6 +218,10 @@ impl Host {
         if ticket.revision != entry.ticket.revision {
             if let (Some(before), Role::Caller(after)) = (entry.caller(), &ticket.role) {
                 self.on_stage_change(before, after, entry.issued, now);
+                if after.agents != before.agents {
+                    self.queues
+                        .on_caller(after, stamp(now, 0), &mut self.agents);
+                }
                 if is_connected(before) {
                     entry.issued = issued;
                     entry.told = None;

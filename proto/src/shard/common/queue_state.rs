@@ -12,6 +12,8 @@ pub(crate) struct QueueState {
     /// The tickets that have changed in a record that is not committed yet, and the start of each
     /// call.
     pub(crate) uncommitted: BTreeMap<CallId, (Vec<Ticket>, Instant)>,
+    /// The deadline of the start-up hold, until that has ended.
+    pub(crate) joined_by: Option<Instant>,
     /// Set from the start of a term until the shard has every call that it will inherit.
     pub(crate) settling: Option<Settling>,
     /// The next segment of the ring in which the calls of newly watched agents are searched.

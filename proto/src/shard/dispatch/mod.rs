@@ -153,6 +153,7 @@ impl Shard {
         let node_counts = NodeCounts::new(&config.apps, config.shard, config.shards);
         let calls = CallTable::new(hasher, &config.sealer, node_counts);
         let mut cx = ShardContext::new(config, &AllKinds, hasher, rng);
+        cx.queues.joined_by = startup.until;
         queues::on_view(&mut cx, Instant::START);
         queues::on_apps(&mut cx, Instant::START);
 

@@ -21,6 +21,7 @@ use super::calls::CallsHandler;
 use super::common::{Settling, codec, forward, key_of_user};
 use super::context::ShardContext;
 use super::registrar;
+use super::startup_hold::StartupHold;
 use crate::io::{ControlResponse, Input};
 
 /// The interval at which the agents' registrations and the ownership of the buckets are read.
@@ -137,6 +138,21 @@ fn publish_committed(cx: &mut ShardContext, now: Instant) {
     }
 }
 
+/// Returns whether the node has met the other members since its start, or has stopped waiting for
+/// them. Before that, its term may lack members that have a host already.
+fn has_joined(cx: &mut ShardContext, now: Instant) -> bool {
+    let mut hold = StartupHold {
+        until: cx.queues.joined_by,
+    };
+    let is_held = hold.poll_active(cx, now);
+    cx.queues.joined_by = hold.until;
+
+    if is_held {
+        cx.queues.continue_at = Some(now + SETTLE_INTERVAL);
+    }
+    !is_held
+}
+
 /// Returns whether the shard has reported every call that it has from the previous term.
 fn is_settled(cx: &mut ShardContext, now: Instant) -> bool {
     let queues = &mut cx.queues;
@@ -224,7 +240,7 @@ pub(crate) fn poll(calls: &mut CallsHandler<'_>, now: Instant) -> bool {
 
     let Some(effect) = cx.queues.core.poll(&Limits(&cx.peers, now), now) else {
         let is_due = cx.queues.core.reporter.is_incomplete() && cx.queues.continue_at.is_none();
-        if !is_due || !is_settled(cx, now) || !search(calls, now) {
+        if !is_due || !has_joined(cx, now) || !is_settled(cx, now) || !search(calls, now) {
             return false;
         }
         refresh(calls.cx, now);
