@@ -7,6 +7,7 @@
 mod app_versions;
 mod nodes;
 mod quality;
+mod queues;
 mod report;
 mod services;
 mod trunks;
@@ -110,6 +111,7 @@ pub(super) fn diagnose(observed: &Observations<'_>) -> Vec<Finding> {
     app_versions::check_app_versions(observed, &mut report);
     services::check_services(observed, &mut report);
     quality::check_quality(observed, &mut report);
+    queues::check_queues(observed, &mut report);
 
     if observed.clustered {
         check_duplicate_names(observed.duplicate_names, &mut report);

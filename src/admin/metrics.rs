@@ -92,6 +92,7 @@ pub(crate) fn render(metrics: &MetricsSnapshot) -> String {
     render_traffic(&mut text, &metrics.summary);
     render_setup(&mut text, &metrics.summary);
     render_peers(&mut text, &metrics.summary);
+    super::queues::metrics::render(&mut text, &metrics.summary);
     render_members(&mut text, metrics);
     render_runtime(&mut text, metrics);
     render_connections(&mut text, &metrics.connections, &metrics.summary.flows);

@@ -18,6 +18,7 @@ mod flows;
 mod metrics;
 mod node_api;
 mod problem_cache;
+pub(crate) mod queues;
 mod record_list;
 mod reload;
 mod safe_to_stop;

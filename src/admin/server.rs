@@ -118,6 +118,7 @@ pub(super) fn router(handler: AdminHandler, access: Arc<Access>) -> Router {
     let router = super::web_ui::routes()
         .merge(capture::admin::routes())
         .merge(callring_media::admin::routes())
+        .merge(super::queues::routes())
         .merge(registrar::admin::routes())
         .merge(trace::admin::routes())
         .route("/healthz", get(healthz))

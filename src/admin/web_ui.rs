@@ -26,7 +26,7 @@ impl StaticFile {
     }
 }
 
-const FILES: [StaticFile; 13] = [
+const FILES: [StaticFile; 14] = [
     StaticFile::new("/", "html", include_str!("page/index.html")),
     StaticFile::new("/page.css", "css", include_str!("page/page.css")),
     StaticFile::new("/page.js", "javascript", include_str!("page/page.js")),
@@ -41,6 +41,7 @@ const FILES: [StaticFile; 13] = [
     ),
     StaticFile::new("/plots.js", "javascript", include_str!("page/plots.js")),
     StaticFile::new("/quality.js", "javascript", include_str!("page/quality.js")),
+    StaticFile::new("/queues.js", "javascript", include_str!("page/queues.js")),
     StaticFile::new("/search.js", "javascript", include_str!("page/search.js")),
     StaticFile::new("/rooms.js", "javascript", include_str!("page/rooms.js")),
     StaticFile::new("/trunks.js", "javascript", include_str!("page/trunks.js")),

@@ -14,7 +14,7 @@ use serde_json::json;
 
 use super::Api;
 use super::auth::ApiClient;
-use super::calls::{Body, parse_body, retry_later};
+use super::calls::{Body, error_response, parse_body};
 
 type Client = Extension<ApiClient>;
 
@@ -31,12 +31,7 @@ fn name_of(name: PathParam) -> Result<String, HttpError> {
 
 /// Adds Retry-After to a 503.
 fn with_retry_after(result: Result<Response, HttpError>) -> Result<Response, HttpError> {
-    match result {
-        Err(HttpError(status @ StatusCode::SERVICE_UNAVAILABLE, reason)) => {
-            Ok(retry_later(status, reason))
-        }
-        result => result,
-    }
+    result.or_else(|error| Ok(error_response(error)))
 }
 
 pub(super) async fn list(

@@ -7,6 +7,7 @@ mod call_list;
 mod call_status;
 mod calls;
 mod conferences;
+mod queues;
 pub(crate) mod service;
 mod streaming;
 mod twilio;
@@ -17,7 +18,7 @@ use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::http::Method;
 use axum::middleware::from_fn_with_state;
-use axum::routing::{MethodRouter, get, post};
+use axum::routing::{MethodRouter, delete, get, post};
 use callring_media::stream::Streams;
 use callring_runtime::http::server::access::Access;
 use callring_runtime::http::server::listen::{accept, has_member_at};
@@ -43,10 +44,11 @@ struct Api {
     is_exposed: bool,
 }
 
-fn routes() -> [(Method, &'static str, MethodRouter<Api>); 9] {
+fn routes() -> [(Method, &'static str, MethodRouter<Api>); 14] {
     [
         (Method::GET, "/v1/calls", get(call_list::get)),
         (Method::POST, "/v1/calls", post(calls::originate)),
+        (Method::DELETE, "/v1/calls/{key}", delete(calls::end)),
         (Method::GET, "/v1/calls/{key}", get(call_status::get)),
         (Method::POST, "/v1/calls/{key}/signal", post(calls::signal)),
         (Method::GET, "/v1/conferences", get(conferences::list)),
@@ -57,6 +59,14 @@ fn routes() -> [(Method, &'static str, MethodRouter<Api>); 9] {
             post(conferences::control),
         ),
         (Method::GET, "/v1/events", get(streaming::events)),
+        (Method::GET, "/v1/queues", get(queues::list)),
+        (Method::DELETE, "/v1/queues/{name}", delete(queues::remove)),
+        (Method::GET, "/v1/queues/{name}", get(queues::get)),
+        (
+            Method::POST,
+            "/v1/queues/{name}/agents",
+            post(queues::set_login),
+        ),
         (Method::GET, "/v1/workers/{app}", get(streaming::worker)),
     ]
 }

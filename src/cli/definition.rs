@@ -9,13 +9,14 @@ use super::{Cli, examples, help, output};
 use crate::service::Executable;
 
 /// The commands that start or operate the built-in applications.
-const BUILTIN_COMMANDS: [&str; 7] = [
+const BUILTIN_COMMANDS: [&str; 8] = [
     "dev",
     "demo",
     "rehearse",
     "route",
     "users",
     "conferences",
+    "queues",
     "media",
 ];
 

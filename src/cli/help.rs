@@ -9,7 +9,7 @@ const GROUPS: [(&str, &str); 6] = [
     ),
     (
         "Calls",
-        "calls call conferences why trace capture signal hangup",
+        "calls call conferences queues why trace capture signal hangup",
     ),
     (
         "Maintenance",

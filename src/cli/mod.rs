@@ -29,6 +29,7 @@ mod peers;
 mod pki;
 mod preflight;
 mod program;
+mod queues;
 mod registrations;
 mod reload;
 mod resolve;
@@ -147,6 +148,9 @@ enum Command {
     /// List conference rooms, or mute, hold or remove a participant
     #[command(visible_alias = "rooms", after_help = examples::CONFERENCES)]
     Conferences(conferences::ConferencesArgs),
+    /// List queues with their callers and agents, or log an agent in or out
+    #[command(after_help = queues::EXAMPLES)]
+    Queues(queues::QueuesArgs),
     /// Find past calls, and show their timeline and audio quality
     #[command(after_help = examples::WHY)]
     Why(trace::WhyArgs),
@@ -366,6 +370,7 @@ fn execute(executable: &Executable) -> ExitCode {
         Command::Users(command) => users::run(&command, &env),
         Command::Flows(args) => flows::run(&args, &env),
         Command::Conferences(args) => conferences::run(&args, &env),
+        Command::Queues(args) => queues::run(&args, &env),
         Command::Media(args) => media::run(&args, &env),
         Command::Sources(args) => sources::run(&args, &env),
         Command::Registrations(args) => registrations::run(&args, &env),

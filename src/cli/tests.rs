@@ -50,6 +50,7 @@ const COMMANDS: &[(&str, &str)] = &[
         "hangup",
         "admin all ca from json owner peer to token-file yes",
     ),
+    ("queues", "admin app ca json limit token-file watch"),
     ("signal", "admin ca json token-file"),
     ("drain", "admin ca json timeout token-file"),
     ("undrain", "admin ca json token-file"),

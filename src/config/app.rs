@@ -196,6 +196,7 @@ impl AppConfig {
                 .retry_errors(config.retries_errors)
                 .recogniser(config.speech.has_recogniser())
                 .refer_from(config.refer_from.clone())
+                .listed_agents(config.listed_agents().cloned())
                 .connect_first(config.streams.connects_first)
         };
 

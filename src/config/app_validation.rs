@@ -91,6 +91,7 @@ pub(super) fn validate(check: &mut Validator, raw: &RawConfig, sip: &[SipListene
         .problems
         .extend(routing::invalid_registered_targets(&raw.routes, &app));
 
+    super::queue_targets::validate(check, &raw.remotes, &app);
     apply_open(check, raw, sip, &mut app);
     app
 }

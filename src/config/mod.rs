@@ -31,6 +31,7 @@ mod peer;
 mod peer_credentials;
 mod periodic;
 mod placement;
+mod queue_targets;
 mod raw;
 mod raw_peer;
 mod raw_route;

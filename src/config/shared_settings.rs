@@ -226,7 +226,7 @@ mod tests {
                     ) => Sharing::Value,
                     (
                         keys::REMOTE_APP,
-                        "recordings" | "storage" | "twiml_url" | "stream" | "conference",
+                        "recordings" | "storage" | "twiml_url" | "stream" | "conference" | "queue",
                     ) => Sharing::Presence,
                     (keys::REMOTE_APP | keys::LISTENER, _) | ("peer", "password_file") => {
                         Sharing::Local

@@ -15,6 +15,7 @@ mod operator;
 mod page;
 mod prepaid;
 mod program;
+mod queues;
 mod restart;
 mod routes;
 

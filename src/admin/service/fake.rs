@@ -11,6 +11,7 @@ use callring_proto::cluster::view::{MemberInfo, Metadata};
 use callring_proto::io::{
     BindingSummary, CallDetail, CallState, CallSummary, Coverage, PeerSummary, Summary, UserSummary,
 };
+use callring_proto::queues::QueueError;
 use callring_runtime::stats::{FabricStats, LinkStats};
 
 use super::*;
@@ -165,6 +166,7 @@ fn shard(name: &str, request: &ControlRequest) -> ControlResponse {
         ControlRequest::Outage(_) => ControlResponse::Outage(None),
         ControlRequest::HasWaitingCaller => ControlResponse::HasWaitingCaller(false),
         ControlRequest::Ban { seconds, .. } => ControlResponse::Banned(*seconds > 0),
+        ControlRequest::Queues(_) => ControlResponse::Queues(Err(QueueError::Unavailable)),
         ControlRequest::OriginateOnce { .. } => {
             ControlResponse::OriginatedOnce(Err(OriginateError::NotAcceptingCalls))
         }

@@ -19,6 +19,7 @@ async fn post(route: &str, body: &str) -> (u16, String) {
 fn post_paths() -> Vec<&'static str> {
     let sources = [
         include_str!("../server.rs"),
+        include_str!("../queues/routes.rs"),
         include_str!("../../capture/admin.rs"),
         include_str!("../../media/src/admin.rs"),
         include_str!("../../registrar/admin.rs"),
@@ -45,6 +46,8 @@ fn valid_query(path: &str) -> &'static str {
         "/v1/revoke" => "line=x",
         "/v1/sources/ban" | "/v1/sources/unban" => "source=192.0.2.1&seconds=1",
         "/v1/conferences/control" => "name=x&action=end",
+        "/v1/queues/agents" => "name=x&agent=sip:a@192.0.2.1&state=paused",
+        "/v1/queues/remove" => "name=x",
         "/v1/unregister" => "user=a@example.com&contact=sip:a@192.0.2.1",
         "/v1/trace/follow" => "from=a",
         _ => "",

@@ -67,7 +67,8 @@ fn every_known_key_is_in_the_example() {
         let inline = body.lines().filter_map(|line| line.split_once(" = { "));
         // These are JSON values, which the reader of the file does not look into.
         let inline = inline.filter(|(key, _)| {
-            !key.contains('[') && !["stream_parameters", "conference", "tts_voices"].contains(key)
+            let json_keys = ["stream_parameters", "conference", "queue", "tts_voices"];
+            !key.contains('[') && !json_keys.contains(key)
         });
         let inline =
             inline.map(|(key, rest)| (format!("{head}\n{key} = {{ {unknown} = 1 }}"), rest));

@@ -1,10 +1,10 @@
-//! The built-in *agent*, which responds to the events of an application that has `stream` or
-//! `conference`, and no `url`.
+//! The built-in *agent*, which responds to the events of an application that has `stream`,
+//! `conference` or `queue`, and no `url`.
 //!
 //! With `stream`, it connects each call's audio to a bot, and hangs up when the bot closes the
-//! stream. With `conference`, the module `conference` gets each event first. The responses are the
-//! JSON that a webhook would send. A failure is returned as [`DeliveryOutcome::Bug`], which makes
-//! the call run its `fallback`.
+//! stream. With `conference`, the module `conference` gets each event first. With `queue`, the
+//! module `queue` gets all events. The responses are the JSON that a webhook would send. A failure
+//! is returned as [`DeliveryOutcome::Bug`], which makes the call run its `fallback`.
 
 use std::sync::Weak;
 
@@ -30,6 +30,7 @@ pub(crate) async fn respond(
     // A call for a bot fails before it is answered if no member could host its stream.
     if delivery.event == "incoming"
         && app.config.room.is_none()
+        && app.config.queue.is_none()
         && let Some(capacity) = apps.stream_capacity.get().and_then(Weak::upgrade)
         && let Err(error) = capacity.check(app, call).await
     {
@@ -40,6 +41,10 @@ pub(crate) async fn respond(
         Ok(event) => event,
         Err(error) => return DeliveryOutcome::Bug(format!("the event is not JSON: {error}")),
     };
+    if let Some(queue) = &app.config.queue {
+        return DeliveryOutcome::Answered(queue.responder.respond(&event).to_string());
+    }
+
     // The agent dials no second leg. If there is one, the `fallback` commands have dialled it, and
     // the agent does not interfere.
     let has_one_leg = event["legs"]

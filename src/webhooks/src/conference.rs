@@ -55,7 +55,7 @@ impl std::fmt::Debug for RoomConfig {
 }
 
 /// Validates one command. The error has only the reason, without the place in the command.
-fn check_command(command: &Value) -> Result<(), String> {
+pub(crate) fn check_command(command: &Value) -> Result<(), String> {
     let checked = check_commands(&json!([command]).to_string());
     checked.map_err(|reason| reason.splitn(3, ": ").last().unwrap_or_default().to_owned())
 }

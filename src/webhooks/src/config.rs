@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use callring_apps::remote::{Settings, check_commands};
+use callring_proto::queues::ListedAgents;
 use callring_runtime::config_reader::keys::{
     Boolean, GivenValues, Json, Key, Number, Reload, Sharing, Text, Texts, declare_keys,
 };
@@ -20,6 +21,7 @@ use crate::agent;
 use crate::conference::{self, RoomConfig};
 use crate::dial_to_lint;
 use crate::http_client_config::HttpConfig;
+use crate::queue::{self, QueueConfig};
 use crate::speech::config::SpeechConfig;
 use crate::stream_config::{self, StreamConfig};
 use crate::twiml::config::TwimlConfig;
@@ -125,6 +127,7 @@ pub const APP_KEYS: &[&[&Key]] = &[
     &[&speech::config::STT_CONFIDENCE],
     speech::config::KEYS,
     conference::KEYS,
+    queue::KEYS,
     twiml::keys::KEYS,
 ];
 
@@ -165,16 +168,22 @@ pub struct RemoteConfig {
     pub streams: StreamConfig,
     pub speech: SpeechConfig,
     pub(crate) room: Option<RoomConfig>,
+    pub(crate) queue: Option<QueueConfig>,
     pub twiml: Option<TwimlConfig>,
 }
 
 impl RemoteConfig {
     /// Returns whether the node's built-in agent responds to the application's events. That is the
-    /// case with `stream` or `conference`, and neither `url` nor `twiml_url`.
+    /// case with `stream`, `conference` or `queue`, and neither `url` nor `twiml_url`.
     pub fn is_agent(&self) -> bool {
         self.urls.is_empty()
             && self.twiml.is_none()
-            && (!self.streams.urls.is_empty() || self.room.is_some())
+            && (!self.streams.urls.is_empty() || self.room.is_some() || self.queue.is_some())
+    }
+
+    /// Returns the queue that the setting `queue` defines.
+    pub fn listed_agents(&self) -> Option<&ListedAgents> {
+        self.queue.as_ref().map(|queue| &queue.listed)
     }
 
     /// Returns the WebSocket URLs for a `stream` command: those `given` in the command, or else the
@@ -230,6 +239,7 @@ impl RawRemote {
         given.read(stream_config::KEYS, &mut app);
         given.read(speech::config::KEYS, &mut app);
         given.read(conference::KEYS, &mut app);
+        given.read(queue::KEYS, &mut app);
         given.read(twiml::keys::KEYS, &mut app);
         let numbers = GivenValues::of_each(NUMBER_KEYS, app.tables(twiml::keys::NUMBER.name));
         app.finish();
@@ -265,6 +275,7 @@ impl RawRemote {
         URL.given(self).is_empty()
             && stream_config::STREAM.given(self).is_empty()
             && conference::CONFERENCE.given(self).is_none()
+            && queue::QUEUE.given(self).is_none()
             && !self.is_twiml()
     }
 }
@@ -398,6 +409,7 @@ fn validate_app(check: &mut Validator, raw: &RawRemote, node: NodeFeatures<'_>) 
         streams: stream_config::validate(check, raw, media, explicit_timeout),
         speech: speech::config::validate(check, raw),
         room: None,
+        queue: None,
         twiml: None,
     };
 
@@ -414,6 +426,7 @@ fn add_built_ins(
 ) {
     config.twiml = twiml::config::validate(check, raw, config, node);
     config.room = conference::validate(check, raw, config);
+    config.queue = queue::validate(check, raw, config);
     if let Some(url) = TWIML_URL.given(raw) {
         adapt_to_twiml(check, url, config);
     }

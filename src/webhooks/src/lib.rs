@@ -1,7 +1,7 @@
 //! Delivers call events to webhook applications, by HTTP or to WebSocket workers on any member. A
 //! *worker* is a process of an application that connects to a member and handles events over that
 //! connection. A *watcher* is a client that only observes events. Only the built-in modules
-//! `agent`, `conference` and `twiml` interpret events.
+//! `agent`, `conference`, `queue` and `twiml` interpret events.
 //!
 //! `deliver` runs the attempts for one event within a `concurrency_limit`. It sends them to the
 //! URLs in `endpoints`, or to a worker from the `pool`, and `health` judges their outcomes.
@@ -30,6 +30,7 @@ pub mod http_client_config;
 pub mod member_paths;
 pub mod metrics;
 mod pool;
+pub mod queue;
 mod recording_post;
 mod signing;
 pub mod speech;

@@ -52,6 +52,13 @@ impl TimeUnit {
     }
 }
 
+/// Converts a duration such as `"5m"` to seconds. The error describes the valid values.
+pub fn parse_seconds(text: &str) -> Result<u64, String> {
+    let unit = TimeUnit::Seconds;
+    unit.count(text)
+        .ok_or_else(|| format!("expected {}", unit.expected()))
+}
+
 /// Parses one or more pairs of a decimal number and a unit, and returns their sum in nanoseconds.
 pub(super) fn nanos(text: &str) -> Option<u128> {
     let mut rest = text.trim();

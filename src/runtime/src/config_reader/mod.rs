@@ -13,6 +13,7 @@ mod validator;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+pub use self::duration::parse_seconds;
 pub use self::origin::{Place, Problem, Problems, first_of};
 pub use self::origin::{Sourced, nearest};
 pub use self::toml_reader::Section;

@@ -29,7 +29,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use callring_proto::app::{Apps, OriginateError, SignalError, Users};
+use callring_proto::app::{Apps, BoxError, OriginateError, SignalError, Users};
 use callring_proto::base::ids::{CallId, MemberId, NodeId};
 use callring_proto::cluster::view::View;
 use callring_proto::io::{ControlRequest, ControlResponse, TraceRules};
@@ -434,6 +434,14 @@ impl Node {
             Some(ControlResponse::OriginatedOnce(result)) => result,
             _ => Err(OriginateError::Unresponsive),
         }
+    }
+
+    /// Returns whether the application would accept `order` in [`Node::originate_once`].
+    #[doc(hidden)]
+    pub fn check_originate(&self, app: &str, order: &[u8]) -> Result<(), BoxError> {
+        let apps = self.runtime.apps.borrow();
+        let app = apps.named(app).ok_or("no such application")?;
+        app.check_originate(order)
     }
 
     /// Replaces the certificates used for new SIP connections, both inbound and outbound.

@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use callring_proto::app::Apps;
 use callring_proto::base::ids::{MemberId, NodeId};
 use callring_proto::base::time::Instant;
 use callring_proto::cluster::membership::NAME_BYTES_MAX;
@@ -100,6 +101,8 @@ pub struct NodeRuntime {
     pub(crate) stopping: tokio::sync::Mutex<bool>,
     /// The current keys that protect call keys in tags and URIs. A reload replaces them.
     pub(crate) sealer: watch::Sender<Arc<Sealer>>,
+    /// The applications that the shards run. A reload replaces them.
+    pub(crate) apps: watch::Sender<Apps>,
     /// A round-robin counter that picks the shard for an originated call.
     pub(crate) next_shard: AtomicUsize,
     /// Whether endpoints are given an address that does not outlive this node.
@@ -171,6 +174,7 @@ impl NodeRuntime {
             stop_timeout: config.stop_timeout,
             stop_requested: watch::Sender::new(false),
             sealer,
+            apps: watch::Sender::new(config.apps.clone()),
             next_shard: AtomicUsize::new(0),
             has_node_scoped_address: listeners
                 .iter()

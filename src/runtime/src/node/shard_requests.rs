@@ -149,6 +149,7 @@ impl NodeRuntime {
     pub(crate) async fn reload_apps(&self, apps: Apps, config_hash: u64) {
         let cdr_sinks = apps.cdr_sinks().to_vec();
         let versions = apps.versions();
+        self.apps.send_replace(apps.clone());
         let apps = Box::new(apps.with_node_defaults());
         self.broadcast_and_wait(|done| LocalInput::ReloadApps(apps.clone(), done))
             .await;
