@@ -31,6 +31,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use callring_proto::app::{Apps, OriginateError, SignalError, Users};
 use callring_proto::base::ids::{CallId, MemberId, NodeId};
+use callring_proto::cluster::policy::ReplicateFrom;
 use callring_proto::cluster::view::View;
 use callring_proto::io::{ControlRequest, ControlResponse, TraceRules};
 use callring_proto::queues;
@@ -451,6 +452,12 @@ impl Node {
         self.runtime.reload_users(users).await;
     }
 
+    /// Replaces `when` of the replication policy, whose default depends on the application.
+    #[doc(hidden)]
+    pub async fn reload_replicate_from(&self, when: ReplicateFrom) {
+        self.runtime.reload_replicate_from(when).await;
+    }
+
     /// Replaces the member's certificate, trusted CAs and the keys that encrypt call keys into
     /// tags. The private key and the cluster must be the same as before. Links whose remote
     /// certificate is not trusted any more are re-established one at a time.
@@ -486,7 +493,8 @@ impl Node {
     /// to the other members. Returns when every shard has been updated.
     ///
     /// Existing calls keep their application, so `apps` must include every previous application
-    /// name. Users, the registrar and periodic tasks must be the same as at startup.
+    /// name. The periodic tasks must be the same as at startup. A node that has users already keeps
+    /// them, unless `apps` has none; [`Node::reload_users`] replaces them.
     pub async fn reload_apps(&self, apps: Apps, config_hash: u64) {
         self.runtime.reload_apps(apps, config_hash).await;
     }
