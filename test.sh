@@ -1,5 +1,6 @@
 #!/bin/sh
-# Installs what the tests need, builds them and runs them. docs/testing.md describes the suites.
+# Installs what the tests need, builds them and runs them. docs/contributing/testing.md describes
+# the suites.
 #
 #   ./test.sh [FILTER]...              the regular suite, or its tests whose names contain a FILTER
 #   ./test.sh --long PART [FILTER]...  one part of the long suite: see cluster-tests/long-parts.txt

@@ -247,7 +247,7 @@ def turns(_quick: bool) -> Figures:
         yield label, float(value)
 
 
-# The parts that run by default. Each has a table in docs/performance.md.
+# The parts that run by default. Each has a table in docs/contributing/performance.md.
 DOCUMENTED = (
     *(rates, shards, wakeups, idle, overload, scaling, held, recovery, redials, deaths),
     *(stores, history, streams, speech, conversations, detection, conferences, twiml, pbx),

@@ -2,7 +2,7 @@
 <!DOCTYPE scenario SYSTEM "sipp.dtd">
 <!-- A SIPp scenario for one call. The INVITE goes to the node on the command line. After a pause,
      the INFO and the BYE go to the node at 127.0.0.1 port [other]. With `-aa`, SIPp answers the
-     UPDATE in which the new owner sends its Contact. See docs/failover.md. -->
+     UPDATE in which the new owner sends its Contact. See docs/dev.md. -->
 <scenario name="a call that outlives its node">
   <send retrans="500"><![CDATA[
 INVITE sip:callring@[remote_ip]:[remote_port] SIP/2.0

@@ -37,6 +37,9 @@ strip --strip-debug "$root/usr/bin/callring"
 for doc in README.md CHANGELOG.md LICENSE-MIT LICENSE-APACHE docs/*.md; do
     put 644 "$doc" "usr/share/doc/callring/$(basename "$doc")"
 done
+for doc in docs/contributing/*.md; do
+    put 644 "$doc" "usr/share/doc/callring/contributing/$(basename "$doc")"
+done
 put 644 deploy/README.md usr/share/doc/callring/operating.md
 put 644 deploy/failover.xml usr/share/doc/callring/failover.xml
 put 644 deploy/callring.toml usr/share/doc/callring/example.toml

@@ -1,4 +1,4 @@
-"""A menu that accepts speech or keys, and takes a transcribed message. See docs/speech.md.
+"""A menu that accepts speech or keys, and takes a transcribed message. See docs/agents.md.
 
     PYTHONPATH=clients/python python3 examples/voice_menu.py &
     callring dev http://127.0.0.1:9000/ --stt-url http://127.0.0.1:9200/inference

@@ -154,7 +154,7 @@ spec:
           resources:
             requests: {cpu: "1", memory: 1Gi}
             # The node reads this limit, and rejects new calls before it is reached. See
-            # docs/sizing.md. There is no CPU limit, because a throttled node looks dead.
+            # docs/install.md. There is no CPU limit, because a throttled node looks dead.
             limits: {memory: 1Gi}
           securityContext:
             allowPrivilegeEscalation: false

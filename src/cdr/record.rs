@@ -197,7 +197,7 @@ mod tests {
             assert!(page.contains(&format!("`{field}`")), "{field}");
         }
         for code in Reason::ALL.iter().map(|reason| reason.code()) {
-            let page = include_str!("../../docs/reasons.md");
+            let page = include_str!("../../docs/cdr.md");
             assert!(page.contains(&format!("| `{code}` |")), "{code}");
         }
     }

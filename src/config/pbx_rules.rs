@@ -2,7 +2,7 @@
 //! phone's address or transport.
 //!
 //! These are `local_networks`, `external_media_address`, `keep_transport` and `tls_server` of a
-//! `[[peer]]`, and `permit` of a route. docs/pbx-phones.md describes their effects.
+//! `[[peer]]`, and `permit` of a route. docs/pbx.md describes their effects.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

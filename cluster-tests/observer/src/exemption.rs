@@ -1,4 +1,5 @@
-//! The situations in which `docs/guarantees.md` and `docs/partitions.md` permit a check to fail.
+//! The situations in which `docs/guarantees.md` and `docs/contributing/partitions.md` permit a
+//! check to fail.
 
 /// A documented limit of the guarantees. A report counts how often each one excused a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,4 +1,4 @@
-"""`callring capture` on real processes, and the simulator's replay of it, as docs/capture.md tells it."""
+"""`callring capture` on real processes, and its replay (docs/troubleshooting.md)."""
 
 import asyncio
 import json

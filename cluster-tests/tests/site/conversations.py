@@ -1,4 +1,4 @@
-"""Conversations in text and machine detection (docs/conversations.md, machine-detection.md)."""
+"""Conversations in text and machine detection (docs/agents.md and docs/applications.md)."""
 
 import asyncio
 import json

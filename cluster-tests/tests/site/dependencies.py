@@ -1,4 +1,4 @@
-"""Each dependency of a node refuses, hangs, is slow and recovers (docs/dependencies.md).
+"""Each dependency of a node refuses, hangs, is slow and recovers (docs/api.md).
 
 In every state, a new call that does not use it is answered and gets a prompt, and an established
 call keeps running.

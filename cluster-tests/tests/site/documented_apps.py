@@ -1,4 +1,4 @@
-"""Runs the programs of docs/application-examples.md as they are printed, and kills the
+"""Runs the programs of docs/applications.md as they are printed, and kills the
 application, the call's node and its media engine during their calls."""
 
 import asyncio
@@ -27,8 +27,8 @@ HOLD, CALLER, AGENT, EXPERT = 300, 500, 600, 700
 
 def programs(heading):
     """Returns the Python programs in one section of the page, with the addresses of this site."""
-    page = (TOP / "docs/application-examples.md").read_text()
-    section = page.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    page = (TOP / "docs/applications.md").read_text()
+    section = page.split(f"\n### {heading}\n")[1].split("\n##")[0]
     section = section.replace("bob@dev.test", "bob@10.0.0.20")
     section = section.replace("carol@dev.test", "carol@10.0.0.21")
     return re.findall(r"```python\n(.*?)```", section, re.S)

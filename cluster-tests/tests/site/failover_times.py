@@ -1,4 +1,4 @@
-"""Measures the gaps that callers see when the holder of the virtual IP fails (docs/testing.md).
+"""Measures the gaps that callers see when the virtual IP's holder fails.
 
 The times are printed, and never decide the result.
 """

@@ -1,4 +1,4 @@
-"""The call history and the audio quality, as docs/history.md and docs/quality.md describe them."""
+"""The call history (docs/troubleshooting.md) and the audio quality (docs/media.md)."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""Joining by token, and new keys under calls, as docs/joining.md tells it."""
+"""Joining by token, and new keys under calls, as docs/security.md tells it."""
 
 import asyncio
 import time

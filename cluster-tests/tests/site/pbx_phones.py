@@ -1,4 +1,4 @@
-"""Remote phones, gateways and mobile apps at a real Asterisk (docs/pbx-phones.md)."""
+"""Remote phones, gateways and mobile apps at a real Asterisk (docs/pbx.md)."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""Where new calls begin, as docs/placement.md tells it."""
+"""Where new calls begin, as docs/topology.md tells it."""
 
 import asyncio
 from collections import Counter

@@ -1,4 +1,4 @@
-"""A server behind the cluster fails during a call (docs/servers.md)."""
+"""A server behind the cluster fails during a call (docs/pbx.md)."""
 
 import asyncio
 import json
@@ -13,7 +13,7 @@ from hosts import HERE, until
 from recovery import Endpoints
 from studio import TOP, Engine, Voice, sound
 
-PAGE = (TOP / "docs/servers.md").read_text()
+PAGE = (TOP / "docs/pbx.md").read_text().split("\n### Resuming an IVR\n")[1]
 SERVERS = "10.9.0.30", "10.9.0.31"
 WELCOME, ACCOUNT, HOLD = 500, 900, 700
 

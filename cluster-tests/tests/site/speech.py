@@ -1,4 +1,4 @@
-"""Speech recognition and transcription (docs/speech.md)."""
+"""Speech recognition and transcription (docs/agents.md)."""
 
 import asyncio
 import json
@@ -445,7 +445,7 @@ async def servers(site):
 
 
 async def dev_command(site, url, *options, patience=60):
-    """Runs the example as docs/speech.md does."""
+    """Runs the example as docs/agents.md does."""
     Path("tmp").mkdir()
     spawn("example", sys.executable, "-B", EXAMPLE, PYTHONPATH=TOP / "clients/python")
     options = "http://127.0.0.1:9000/", "--stt-url", url, *options

@@ -1,4 +1,4 @@
-"""`callring trace` and `callring why`, as docs/trace.md tells it. sngrep reads the file, and takes HEP."""
+"""`callring trace` and `callring why`, with sngrep as the reader (docs/troubleshooting.md)."""
 
 import asyncio
 import json

@@ -217,7 +217,7 @@ fn check_certificates(name: &str, node: &NodeSummary, report: &mut Report) {
         let (certificate, remedy) = match &**owner {
             "ca" => (
                 "the CA's certificate",
-                "replace the CA as docs/joining.md describes",
+                "replace the CA as docs/security.md describes",
             ),
             _ => (
                 "its cluster certificate",

@@ -1,4 +1,4 @@
-//! Twilio's REST API, for TwiML applications (docs/twiml-api.md): its authentication, its paths and
+//! Twilio's REST API, for TwiML applications (docs/twiml.md): its authentication, its paths and
 //! its errors.
 //!
 //! Each TwiML application appears as one Twilio account, which the account SID in the path selects.

@@ -136,7 +136,7 @@ declare_keys! {
 
     /// What happens to the peer's REFERs and 3xx responses. "pass" forwards them to the other
     /// party. With "execute", callring routes the target as if this peer had dialled it, and
-    /// connects the other party to it. See docs/transfers.md. Default: they are executed between
+    /// connects the other party to it. See docs/routing.md. Default: they are executed between
     /// one of the registrar's phones and a party with other rights, such as a trunk, and otherwise
     /// forwarded.
     const TRANSFERS: Key<Text> = Key::text("transfers", None).shared().example(r#""execute""#);

@@ -57,7 +57,7 @@ declare_keys! {
     /// chain (`cert`) and its key (`key`), or is a string PATH that stands for PATH.pem and
     /// PATH.key. The node presents the certificate that matches the client's SNI name, otherwise
     /// the one that matches the listener's advertised host, otherwise the first. Required if there
-    /// is such a listener. See docs/tls.md.
+    /// is such a listener. See docs/registrar.md.
     const CERTIFICATES: Key<Custom> = Key::custom("certificates")
         .reload(Reload::UnlessListenersChange)
         .example(

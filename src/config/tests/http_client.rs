@@ -39,9 +39,9 @@ fn variables_have_the_precedence_of_curl() {
 
 #[test]
 fn docs_example_loads_unchanged() {
-    let (_, block) = include_str!("../../../docs/http.md")
-        .split_once("```toml\n")
-        .unwrap();
+    let page = include_str!("../../../docs/api.md");
+    let (_, section) = page.split_once("\n## Outgoing requests\n").unwrap();
+    let (_, block) = section.split_once("```toml\n").unwrap();
     let config = load_file(block.split_once("```").unwrap().0).unwrap();
     assert_eq!(config.http.files().count(), 2);
 }

@@ -64,7 +64,7 @@ impl App for Menu {
     }
 }
 
-/// "Common operations" in docs/embedding.md, and docs/reasons.md.
+/// "Common operations" in docs/embedding.md, and docs/cdr.md.
 fn operations(call: &mut Call<'_, u32>, id: RequestId, message: &Message, address: SocketAddr) {
     let (after, answer, uri) = (Duration::from_secs(1), String::new(), String::new());
     let media = Media::at(address);
@@ -110,7 +110,7 @@ async fn sweep_old_rows(_run: TaskRun) -> Result<String, Infallible> {
     Ok(String::new())
 }
 
-/// docs/periodic-tasks.md.
+/// "Periodic tasks" in docs/embedding.md.
 #[rustfmt::skip]
 fn periodic_task(app: Menu) -> ExitCode {
     let sweep = Periodic::new("sweep", Duration::from_secs(60), |tick| {

@@ -26,8 +26,8 @@ pub(super) struct Bot {
 }
 
 impl Bot {
-    /// Whether the call's stream has ended as `docs/partitions.md` permits: both sides of a
-    /// partition have served the call, and the bot has closed the connection of one of them.
+    /// Whether the call's stream has ended as `docs/contributing/partitions.md` permits: both sides
+    /// of a partition have served the call, and the bot has closed the connection of one of them.
     pub(super) fn has_dropped_for_rival(&self, env: &Env, key: CallId) -> bool {
         self.contested.contains(&key)
             && env.checker.split_exemption(key).is_some()

@@ -85,7 +85,7 @@ impl Authority {
 
         if generation <= generation_of(&read_cluster_key(&self.dir)?) || !is_signed_by_ca() {
             let text = "is older than the members' copy, which was edited or belongs to a \
-                        different ca.pem; restore a later backup, or see docs/joining.md";
+                        different ca.pem; restore a later backup, or see docs/security.md";
             return Err(PkiError::new(&path, text));
         }
 

@@ -1,4 +1,4 @@
-//! The JSON form of a leg's audio quality, which docs/quality.md describes.
+//! The JSON form of a leg's audio quality, which docs/media.md describes.
 
 use std::fmt;
 

@@ -17,7 +17,7 @@ use crate::config::{ALLOW_PLAIN, RawRemote, TTS_URL};
 declare_keys! {
     pub(crate) table "app.NAME" with reload(Reload::Rule);
 
-    /// The URL of a speech recogniser with OpenAI's format. See docs/speech.md. Default: none.
+    /// The URL of a speech recogniser with OpenAI's format. See docs/agents.md. Default: none.
     const STT_URL: Key<Text> =
         Key::text("stt_url", None).example(r#""https://api.openai.com/v1/audio/transcriptions""#);
 
@@ -40,7 +40,7 @@ declare_keys! {
         Key::text("stt_key_file", None).example(r#""/etc/callring/speech.key""#);
 
     /// Selects the format of OpenAI's /v1/audio/speech for `tts_url`, with this model. See
-    /// docs/speech.md. Default: none.
+    /// docs/agents.md. Default: none.
     const TTS_MODEL: Key<Text> = Key::text("tts_model", None).example(r#""tts-1""#);
 
     /// That server's voice for each voice or language in a command, and its `default`. Default:

@@ -1,4 +1,4 @@
-//! The clients of an application's speech servers (docs/speech.md).
+//! The clients of an application's speech servers (docs/agents.md).
 
 pub mod config;
 pub mod recogniser;

@@ -54,7 +54,7 @@ declare_keys! {
         Key::text("public_url", None).example(r#""https://calls.example.com:8443""#);
 
     /// The server that gets its requests for the resources that callring lacks, such as Messages.
-    /// See docs/twiml-api.md. Default: none.
+    /// See docs/twiml.md. Default: none.
     const UPSTREAM_URL: Key<Text> =
         Key::text("upstream_url", None).example(r#""https://api.twilio.com""#);
 

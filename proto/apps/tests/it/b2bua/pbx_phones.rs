@@ -1,4 +1,4 @@
-//! Remote phones, gateways and mobile apps that register at a PBX (docs/pbx-phones.md).
+//! Remote phones, gateways and mobile apps that register at a PBX (docs/pbx.md).
 
 use std::collections::BTreeMap;
 use std::time::Duration;

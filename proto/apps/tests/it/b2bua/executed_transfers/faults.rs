@@ -114,7 +114,7 @@ fn simulate(seed: u32) {
         office.refer(&desk, "201", consultation.as_ref());
         office.run(SECOND * 10);
     }
-    // docs/partitions.md: the changes of one side of a partition are discarded.
+    // docs/guarantees.md: the changes of one side of a partition are discarded.
     let is_split = matches!(fault, Fault::Partition);
     let is_undone =
         is_split && consultation.is_some() && office.connected() == Some([CARRIER, DESK]);
@@ -129,7 +129,7 @@ fn simulate(seed: u32) {
     let mut notified = office.notified(DESK);
     notified.retain(|status| *status >= 200);
     notified.dedup();
-    // docs/transfers.md lists these two cases.
+    // docs/routing.md lists these two cases.
     let is_excused = is_split || has_hung_up && notified.is_empty();
     assert!(
         notified == [outcome] || is_excused,
@@ -198,7 +198,7 @@ fn simulate_joining(seed: u32) {
     if office.refer_status() == Some(500) {
         office.refer(&desk, "201", Some(&second));
     }
-    // docs/transfers.md: a phone that is called again has another dialog.
+    // docs/routing.md: a phone that is called again has another dialog.
     if office.uas[DESK].invites.len() > 1 && office.status_of(&second) == Some(481) {
         office.pick_up(COLLEAGUE, &office.incoming(DESK));
     }
