@@ -19,6 +19,7 @@ from history import history
 from load import Callers, Crowd, Outcome, measure
 from machine import Broken, Machine, cpu, memory, wait_for
 from pbx import pbx
+from queues import queues
 from recordings import recordings
 from servers import ROOT, Nodes, Server
 from speech import speech
@@ -250,7 +251,8 @@ def turns(_quick: bool) -> Figures:
 # The parts that run by default. Each has a table in docs/performance.md.
 DOCUMENTED = (
     *(rates, shards, wakeups, idle, overload, scaling, held, recovery, redials, deaths),
-    *(stores, history, streams, speech, conversations, detection, conferences, twiml, pbx),
+    *(stores, history, streams, speech, conversations, detection, conferences, queues),
+    *(twiml, pbx),
 )
 PARTS: dict[str, Callable[[bool], Figures]] = {
     part.__name__: part

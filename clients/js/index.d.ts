@@ -103,7 +103,7 @@ export interface Commands {
   /** Puts the leg into a room, or changes its options there. null removes `coach` or `bot`. */
   conference(name: string, options?: OfLeg & { muted?: boolean, hold?: boolean, coach?: { call?: string, leg: string } | null, tone?: boolean, music?: string, start_on_entry?: boolean, end_on_exit?: boolean, max?: number, record?: boolean, pass_digits?: boolean, play?: string | string[], bot?: { url?: string | string[], parameters?: Record<string, string> } | null }): this
   /** Puts the leg into a queue. Leads to `queued`, `queue_position` and `dequeued`. */
-  enqueue(name: string, options?: OfLeg & { agents?: string[], priority?: number, max?: number, max_wait_s?: number, music?: string, strategy?: 'longest_idle' | 'all', ring_s?: number, wrap_up_s?: number, keep?: boolean }): this
+  enqueue(name: string, options?: OfLeg & { agents?: string | string[], priority?: number, max?: number, max_wait_s?: number, music?: string, strategy?: 'longest_idle' | 'all', ring_s?: number, wrap_up_s?: number, keep?: boolean }): this
   /** Stops one of these, or all. `name` selects one recording or one listener. */
   stop(what?: 'play' | 'collect' | 'record' | 'stream' | 'conference' | 'queue', options?: OfLeg & { name?: string }): this
   /** Sends a SIP request to the phone. Leads to `done`. */

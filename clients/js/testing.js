@@ -448,6 +448,7 @@ class FakeCall {
       if (verb === 'hangup') {
         const ending = this.#legs.filter(one => !named || one === leg)
         for (const one of ending) one.leaving = addressed.has(one)
+        for (const one of ending) this.#dequeue(one, 'left')
         for (const one of ending) if (!one.leaving) this.#leave(one, 'hangup')
       } else this.#obey(verb, value, leg)
     }
@@ -482,6 +483,7 @@ class FakeCall {
       case 'pause_recording': case 'resume_recording': return this.#pause(verb, value.name, leg)
       case 'stream': return leg && (value.name ? this.#listen(leg, value) : this.#stream(leg, value))
       case 'stop':
+        if (value.what === 'queue') return leg && this.#dequeue(leg, 'stopped')
         if (!value.name) return leg && this.#stop(leg, kind => (value.what ?? kind) === kind)
         return value.what === 'stream' ? leg && this.#endListener(leg, value.name, 'stopped') : this.#stopRecords(one => one.name === value.name)
       default: assert(['ring', 'request', 'transfer', 'tell'].includes(verb), `there is no command '${verb}'`)
@@ -520,7 +522,6 @@ class FakeCall {
     if (means('stream')) this.#streamed(leg, 'stopped')
     if (means('stream')) this.#rooms.endBot(leg.name, 'stopped')
     if (means('conference')) this.#rooms.leave(leg.name, 'stopped')
-    if (means('queue')) this.#dequeue(leg, 'stopped')
   }
 
   #conference(leg, options) {
@@ -528,7 +529,6 @@ class FakeCall {
     if (this.#waiting.some(one => isExit(one) && one.leg === leg.name && one.room === options.name)) {
       return process.emitWarning(`a \`conference\` for '${leg.name}' is skipped, because the leg has just left that room`)
     }
-    this.#dequeue(leg, 'stopped')
     const follows = hasBot(leg) && options.bot && isSameBot(leg.stream.options, options.bot)
     const following = follows ? { ...this.#drop(leg, 'stream'), follows: true } : undefined
     this.#streamed(leg, 'stopped')
@@ -680,11 +680,11 @@ class FakeCall {
     if (!this.#legs.includes(leg)) return
     if (leg === this.#unanswered) Object.assign(Object.assign(leg, { stage: 'ringing' }).charge, { answered_ms: null, status: undefined })
     if (leg.stage === 'ringing' && cause === 'hangup') return this.#leave(leg, 'rejected', 480)
+    this.#dequeue(leg, 'left')
     this.#recorded(leg, 'left')
     this.#endListeners(leg, 'left')
     this.#streamed(leg, 'left')
     this.#rooms.leave(leg.name, 'left')
-    this.#dequeue(leg, 'left')
     const [collect] = ['collect', 'play', 'ring', 'detect'].map(kind => this.#drop(leg, kind))
     this.#legs = this.#legs.filter(one => one !== leg)
     Object.assign(leg.charge, { ended_ms: this.#now, cause, status: leg.charge.status ?? status })

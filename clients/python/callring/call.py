@@ -202,15 +202,16 @@ class Call:
         given = {"coach": coach, "bot": bot}
         self.commands[-1]["conference"].update({key: one for key, one in given.items() if one is not ...})
 
-    def enqueue(self, name: str, *, agents: Sequence[str] | None = None, priority: int | None = None,
-                max: int | None = None, max_wait_s: float | None = None, music: str | None = None,
+    def enqueue(self, name: str, *, agents: str | Sequence[str] | None = None,
+                priority: int | None = None, max: int | None = None,
+                max_wait_s: float | None = None, music: str | None = None,
                 strategy: Literal["longest_idle", "all"] | None = None, ring_s: float | None = None,
                 wrap_up_s: float | None = None, keep: bool | None = None,
                 leg: str | None = None) -> None:
         """Puts the leg into a queue. Leads to `queued`, `queue_position` and `dequeued`."""
-        self._do("enqueue", leg, name=name, agents=[agents] if isinstance(agents, str) else agents,
-                 priority=priority, max=max, max_wait_s=max_wait_s, music=music, strategy=strategy,
-                 ring_s=ring_s, wrap_up_s=wrap_up_s, keep=keep)
+        self._do("enqueue", leg, name=name, agents=agents, priority=priority, max=max,
+                 max_wait_s=max_wait_s, music=music, strategy=strategy, ring_s=ring_s,
+                 wrap_up_s=wrap_up_s, keep=keep)
 
     def stop(self, what: Literal["play", "collect", "record", "stream", "conference", "queue"] | None = None, *,
              name: str | None = None, leg: str | None = None) -> None:

@@ -566,6 +566,7 @@ class FakeCall:
                 ending = [one for one in self._legs if named in (None, one)]
                 for one in addressed.keys() & ending:
                     self._legs[one].leaving = True
+                    self._dequeue(one, "left")
                 for one in ending:
                     if one not in addressed:
                         self._leave(one, "hangup")
@@ -647,7 +648,6 @@ class FakeCall:
         elif verb == "enqueue":
             self._enqueue(name, value)
         elif verb == "conference":
-            self._dequeue(name, "stopped")
             bot = None
             if self._has_bot(name) and value.get("bot") is not None and is_same_bot(leg.stream or {}, value["bot"]):
                 bot, leg.stream = Bot(leg.stream or {}, leg.stream_began, follows=True), None
@@ -685,7 +685,7 @@ class FakeCall:
                 self._rooms.end_bot(name, "stopped", self._now)
             if value.get("what", "conference") == "conference":
                 self._rooms.leave(name, "stopped", self._now)
-            if value.get("what", "queue") == "queue":
+            if value.get("what") == "queue":
                 self._dequeue(name, "stopped")
 
     def _has_bot(self, name: str) -> bool:
@@ -840,11 +840,11 @@ class FakeCall:
     def _leave(self, name: str, cause: str, status: int = 487) -> None:
         if name not in self._legs:
             return
+        self._dequeue(name, "left")
         self._recorded(name, "left")
         self._end_listeners(name, "left")
         self._streamed(name, "left")
         self._rooms.leave(name, "left", self._now)
-        self._dequeue(name, "left")
         self._stop_clocks(name, "play", "collect", "ring", "detect")
         leg = self._legs.pop(name)
         if name == "caller" and self._was_ringing:

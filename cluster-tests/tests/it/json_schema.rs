@@ -76,7 +76,23 @@ fn schema_and_parser_accept_the_same_input() {
         {"collect": {"speech": true, "language": "d"}}, {"collect": {"speech": true, "hints": "a"}},
         {"collect": {"speech": true, "hints": ["a".repeat(2_049)]}}, {"record": {"language": "de"}},
     ]);
-    for (commands, is_good) in [(good, true), (bad, false), (bad_speech, false)] {
+    let good_queues = json!([
+        {"enqueue": {"name": "a"}, "leg": "b"}, {"stop": {"what": "queue"}}, {"dial": {"to": "queue:a"}},
+        {"enqueue": {"name": "a".repeat(256), "agents": ["sip:a@b"], "priority": 100, "max": 5000}},
+        {"enqueue": {"name": "a", "strategy": "all", "ring_s": 600, "wrap_up_s": 0, "music": ""}},
+    ]);
+    let bad_queues = json!([
+        {"enqueue": {}}, {"enqueue": {"name": "a".repeat(257)}}, {"enqueue": {"name": "a", "max": 0}},
+        {"enqueue": {"name": "a", "priority": 101}}, {"enqueue": {"name": "a", "ring_s": 0}},
+        {"enqueue": {"name": "a", "agents": []}}, {"enqueue": {"name": "a", "wrap_up_s": 3601}},
+    ]);
+    for (commands, is_good) in [
+        (good, true),
+        (bad, false),
+        (bad_speech, false),
+        (good_queues, true),
+        (bad_queues, false),
+    ] {
         let commands = commands.as_array().unwrap();
         for (command, fault) in commands
             .iter()

@@ -71,6 +71,7 @@ mod media;
 mod membership;
 mod monitoring;
 mod placement;
+mod queues;
 mod recipes;
 mod reconnection;
 mod redial;
@@ -110,6 +111,7 @@ fn every_scenario_has_a_test() {
         membership::scenarios(),
         monitoring::scenarios(),
         placement::scenarios(),
+        queues::scenarios(),
         recipes::scenarios(),
         reconnection::scenarios(),
         redial::scenarios(),

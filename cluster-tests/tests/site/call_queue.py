@@ -6,12 +6,11 @@ import re
 import wave
 from functools import partial
 
-from documented_apps import AGENT, CALLER, EXPERT, HOLD, Deployment, hear
+from documented_apps import AGENT, CALLER, HOLD, Deployment, hear
 from hosts import HERE, VIRTUAL, until, written
 from studio import TOP, Puppet, share
 
-SPEECH = {"number 1": (400, 1), "number 2": (800, 1), "A caller": (900, 3)}
-AGENTS = {"ann": "10.0.0.20", "bob": "10.0.0.21"}
+SPEECH = {"number 1": (400, 1), "number 2": (800, 1)}
 SECOND_CALLER = 1000
 
 
@@ -31,22 +30,13 @@ def is_busy(request):
     return (486,) if request.method == "INVITE" and ";tag=" not in request["To"] else None
 
 
-def is_busy_after_one_call(phone, request):
-    """The second caller dials as soon as the first has an agent."""
-    return is_busy(request) if phone.calls else None
-
-
 async def call_queue(site, is_thorough):
     archive = Puppet()
     deployment = Deployment(site, is_thorough, SPEECH, f"http://{HERE}:9000/tape")
-    agents = [f"sip:{name}@{host}" for name, host in AGENTS.items()]
-    await deployment.run((TOP / "examples/call_queue.py").read_text(), *agents)
+    await deployment.run((TOP / "examples/call_queue.py").read_text(), "sip:ann@10.0.0.20")
     studio = deployment.studio
-    ann, bob = [
-        await studio.phone((host, 5060), hz=hz)
-        for host, hz in zip(AGENTS.values(), (AGENT, EXPERT), strict=True)
-    ]
-    ann.objection = bob.objection = is_busy
+    ann = await studio.phone(("10.0.0.20", 5060), hz=AGENT)
+    ann.objection = is_busy
     callers = []
     for hz, position in ((CALLER, "number 1"), (SECOND_CALLER, "number 2")):
         callers.append(await (await studio.phone(hz=hz)).call(f"sip:queue@{VIRTUAL}"))
@@ -59,24 +49,17 @@ async def call_queue(site, is_thorough):
     await deployment.survives(partial(hear, (first, HOLD), (second, HOLD)), first, second)
     assert SPEECH["number 1"][0] not in second.notes()
 
-    # Only the first call rings, so that is the one that the agent gets.
-    bob.answers = False
-    bob.objection = partial(is_busy_after_one_call, bob)
-    ringing = await bob.call_for("bob")
-    ann.objection = partial(is_busy_after_one_call, ann)
+    del ann.objection
     agent = await ann.call_for("ann")
-    await ringing.hears("CANCEL")
     await hear((first, AGENT), (agent, CALLER))
-    assert agent.notes()[0] == 900 and 900 not in first.notes()
     await until("the second caller moves up", lambda: SPEECH["number 1"][0] in second.notes())
     talking = partial(hear, (first, AGENT), (agent, CALLER), (second, HOLD))
     await deployment.survives(talking, first, agent, second)
 
+    assert len(ann.calls) == 1, "an agent that talks is not rung"
     await first.end()
     await agent.hears("BYE")
-    bob.answers = True
-    del bob.objection
-    await second.gets(EXPERT)
+    await second.gets(AGENT)
     await second.end()
     await deployment.rest()
     await studio.empty()

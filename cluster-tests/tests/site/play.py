@@ -26,6 +26,7 @@ import asterisk_calls
 import billing
 import call_queue
 import auto_relay
+import campaigns
 import captures
 import conferences
 import consultation
@@ -61,6 +62,8 @@ import peer_profiles
 import places
 import planned_stops
 import prompts
+import queue_settings
+import queues
 import readiness
 import recipes
 import recording_faults
@@ -84,6 +87,7 @@ import twiml
 import twiml_accounts
 import twiml_conferences
 import twiml_limits
+import twiml_queues
 import twiml_storage
 import upgrades
 import vip_service
@@ -99,7 +103,8 @@ SCENES.update(documented_apps.SCENES)
 SCENES.update({**call_queue.SCENES, **consultation.SCENES, **development.SCENES, **stream_ends.SCENES})
 SCENES.update({**conferences.SCENES, **leg_audio.SCENES, **twiml.SCENES})
 SCENES.update({**twiml_accounts.SCENES, **twiml_conferences.SCENES, **twiml_storage.SCENES})
-SCENES.update(twiml_limits.SCENES)
+SCENES.update({**twiml_limits.SCENES, **twiml_queues.SCENES})
+SCENES.update({**queues.SCENES, **queue_settings.SCENES, **campaigns.SCENES})
 SCENES.update(dependencies.SCENES)
 SCENES.update({**addresses.SCENES, **lists.SCENES, **readiness.SCENES})
 SCENES.update(planned_stops.SCENES)

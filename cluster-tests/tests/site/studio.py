@@ -110,7 +110,7 @@ class Studio:
     def __init__(self, site):
         self.site, self.ports = site, iter(range(6000, 9000))
 
-    async def open(self, app, sounds, dead_ms=30_000, sweep_s=3600, named=False):
+    async def open(self, app, sounds, dead_ms=30_000, sweep_s=3600, named=False, users=("alice", "bob")):
         """A closed port shows a death at once; by default silence is only a busy machine."""
         site = self.site
         os.mkdir("sounds")
@@ -132,7 +132,7 @@ class Studio:
         if is_upgrade:
             os.symlink(one.dir, "mount")
             site.tables += 'recording_dir = "mount"\n'
-        await site.cluster(["alice", "bob"])
+        await site.cluster(users)
         await self.whole()
         return self
 

@@ -42,7 +42,7 @@ fn act(app: &mut AppFixture, step: &Map<String, Value>, blanks: &mut u32) -> Str
         "end_conference" => app.end_room(value.as_str().unwrap()),
         "hang_up" => app.bye(),
         "refuse" => app.ua_responds(CALLEE, &Invite, 486, ""),
-        "pick_up" => app.ua_responds(CALLEE, &Invite, 200, ANSWER),
+        "pick_up" | "connect_agent" => app.ua_responds(CALLEE, &Invite, 200, ANSWER),
         _ => {
             *blanks = 0;
             let event = app.event();
