@@ -252,8 +252,10 @@ fn check(seeds: std::ops::Range<u64>) {
     for seed in seeds.map(Seed) {
         let mut call = run(seed.0);
         let cdr = &call.app.events.last().unwrap()["cdr"];
-        let legs =
-            cdr["legs"].as_array().unwrap().len() + cdr["legs_omitted"].as_u64().unwrap() as usize;
+        // A leg that dials a queue is no call in Twilio's terms.
+        let listed = cdr["legs"].as_array().unwrap().iter();
+        let calls = listed.filter(|leg| leg["to"] != "queue:a").count();
+        let legs = calls + cdr["legs_omitted"].as_u64().unwrap() as usize;
         let ended = call.reported("/status", "CallSid");
         assert_eq!(
             (ended.len(), BTreeSet::from_iter(&ended).len()),
