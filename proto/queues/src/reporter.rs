@@ -85,9 +85,11 @@ impl Log {
 
 /// A report that has no acknowledgement.
 struct InFlight {
+    /// The number and the `complete_for` of its first transmission.
     number: u64,
     complete_for: u64,
-    retry_at: Instant,
+    /// `None` if it is to be repeated now.
+    retry_at: Option<Instant>,
 }
 
 /// The facts of one shard.
@@ -336,14 +338,15 @@ impl Reporter {
     }
 
     pub(crate) fn on_ack(&mut self, report: u64, cursor: u64) {
-        if let Some(sent) = self.in_flight.take_if(|sent| sent.number == report) {
+        // If a round trip takes longer than the retry interval, the latest number never returns.
+        if let Some(sent) = self.in_flight.take_if(|sent| sent.number <= report) {
             self.acked_cursor = cursor;
             self.acked_complete_for = sent.complete_for;
         }
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        let retry = self.in_flight.as_ref().map(|sent| sent.retry_at);
+        let retry = self.in_flight.as_ref().and_then(|sent| sent.retry_at);
         let expiry = self.expiries.first().map(|(at, _)| *at);
         retry.into_iter().chain(expiry).min()
     }
@@ -369,8 +372,8 @@ impl Reporter {
             }
         }
 
-        let is_late = |sent: &mut InFlight| sent.retry_at <= now;
-        self.in_flight.take_if(is_late).is_some()
+        let is_late = |sent: &mut InFlight| sent.retry_at.take_if(|at| *at <= now).is_some();
+        self.in_flight.as_mut().is_some_and(is_late)
     }
 
     fn fact(&self, subject: &Subject, now: Instant) -> Fact {
@@ -405,7 +408,11 @@ impl Reporter {
     /// Returns the next report, if the host lacks anything and none is in flight.
     pub(crate) fn poll_report(&mut self, now: Instant) -> Option<Report> {
         let has_news = self.acked_cursor < self.log.end && !self.log.subjects.is_empty();
-        if self.in_flight.is_some() || !(has_news || self.acked_complete_for != self.complete_for) {
+        let is_waiting = self
+            .in_flight
+            .as_ref()
+            .is_some_and(|sent| sent.retry_at.is_some());
+        if is_waiting || !(has_news || self.acked_complete_for != self.complete_for) {
             return None;
         }
 
@@ -419,11 +426,13 @@ impl Reporter {
         };
 
         self.reports += 1;
-        self.in_flight = Some(InFlight {
+        let sent = self.in_flight.get_or_insert(InFlight {
             number: self.reports,
             complete_for,
-            retry_at: now + RETRY_INTERVAL,
+            retry_at: None,
         });
+        sent.retry_at = Some(now + RETRY_INTERVAL);
+
         Some(Report {
             session: self.session,
             number: self.reports,

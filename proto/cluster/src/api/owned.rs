@@ -60,6 +60,19 @@ impl<HeldOutput> Owned<'_, HeldOutput> {
         })
     }
 
+    /// Returns the current version of the record.
+    #[must_use]
+    pub fn version(&self) -> Option<Version> {
+        Some(self.records.owned(self.key)?.record().version)
+    }
+
+    /// Returns whether `version` is committed, which later ones need not be.
+    #[must_use]
+    pub fn has_committed(&self, version: Version) -> bool {
+        let owned = self.records.owned(self.key);
+        owned.is_some_and(|owned| owned.is_local_only() || owned.committed() >= version)
+    }
+
     /// Returns the committed version, and the replicas that have acknowledged it.
     #[must_use]
     pub fn acknowledgements(&self) -> (Version, Members) {

@@ -39,6 +39,8 @@ pub struct Gauges {
     pub shared_uncovered: u64,
     /// Replicas that are being claimed, or whose owner is gone. No owner may be counting them.
     pub ownerless: u64,
+    /// Records that have been claimed, and are not active yet (rule 14).
+    pub activating: u64,
 }
 
 impl Gauges {
@@ -72,6 +74,7 @@ impl Gauges {
             _ => return,
         }
         count(&mut self.ownerless, record.is_ownerless);
+        count(&mut self.activating, record.is_activating);
     }
 }
 
@@ -86,6 +89,7 @@ pub(crate) struct Contribution {
     is_uncovered: bool,
     lacks_reader: bool,
     is_ownerless: bool,
+    is_activating: bool,
     held: u16,
 }
 
@@ -134,6 +138,7 @@ impl Contribution {
             return counted;
         }
         counted.is_owned = true;
+        counted.is_activating = !owned.is_running();
 
         // An empty named record, or a call without a committed version, has sent no response that
         // its loss could contradict.

@@ -11,6 +11,7 @@ use callring_sip::{NameAddr, Uri};
 
 use super::CallsHandler;
 use crate::shard::call_state::ActiveCall;
+use crate::shard::common::ChangedTickets;
 use crate::shard::context::ShardContext;
 use crate::shard::stored;
 
@@ -115,8 +116,19 @@ impl CallsHandler<'_> {
         };
         if cx.queues.core.reporter.is_published(key, &tickets) {
             cx.queues.uncommitted.remove(&key);
-        } else {
-            cx.queues.uncommitted.insert(key, (tickets, call.started));
+            return;
+        }
+
+        let known = cx.queues.uncommitted.get(&key);
+        if known.is_none_or(|known| known.tickets != tickets)
+            && let Some(version) = cx.cluster.owned(key).version()
+        {
+            let changed = ChangedTickets {
+                tickets,
+                version,
+                started: call.started,
+            };
+            cx.queues.uncommitted.insert(key, changed);
             cx.cluster.owned_mut(key).replicate_now();
         }
     }
@@ -129,15 +141,15 @@ impl CallsHandler<'_> {
                 .get(key)
                 .is_some_and(|call| call.sip.ended().is_some())
         };
-        if let Some((tickets, started)) = queues.uncommitted.remove(&key)
+        if let Some(changed) = queues.uncommitted.remove(&key)
             && has_ended()
             && let Some(epoch) = self.cx.cluster.owned(key).epoch()
         {
-            let age = now.since(started);
+            let age = now.since(changed.started);
             let last = CallTickets {
                 epoch,
                 age,
-                tickets,
+                tickets: changed.tickets,
             };
             queues.core.reporter.publish(key, last, now);
         }

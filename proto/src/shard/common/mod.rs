@@ -20,7 +20,7 @@ pub(crate) use self::identifiers::{
 };
 pub(crate) use self::node::LocalNode;
 pub(crate) use self::outbox::{Outbox, forward};
-pub(crate) use self::queue_state::{QueueState, Settling};
+pub(crate) use self::queue_state::{ChangedTickets, QueueState, Settling};
 pub(crate) use self::queued_cdr::QueuedCdr;
 pub(crate) use self::sent_reports::{SentReport, SentReports};
 pub(crate) use self::stats::{ShardStats, histogram, label};

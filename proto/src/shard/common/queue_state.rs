@@ -2,16 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use callring_base::ids::CallId;
+use callring_base::ids::{CallId, Version};
 use callring_base::time::Instant;
-use callring_queues::{Queues, Ticket};
+use callring_queues::{BucketValue, Queues, Ticket};
 
 #[derive(Default)]
 pub(crate) struct QueueState {
     pub(crate) core: Queues,
-    /// The tickets that have changed in a record that is not committed yet, and the start of each
-    /// call.
-    pub(crate) uncommitted: BTreeMap<CallId, (Vec<Ticket>, Instant)>,
+    /// The tickets that have changed in a record that is not committed yet.
+    pub(crate) uncommitted: BTreeMap<CallId, ChangedTickets>,
+    /// The same for buckets, each with a version of its record that has the value.
+    pub(crate) uncommitted_buckets: BTreeMap<u8, (Version, BucketValue)>,
     /// The deadline of the start-up hold, until that has ended.
     pub(crate) joined_by: Option<Instant>,
     /// Set from the start of a term until the shard has every call that it will inherit.
@@ -24,6 +25,15 @@ pub(crate) struct QueueState {
     pub(crate) refresh_at: Option<Instant>,
     /// Whether a bucket has been written, and its committed value is still to be reported.
     pub(crate) has_bucket_changed: bool,
+}
+
+pub(crate) struct ChangedTickets {
+    pub(crate) tickets: Vec<Ticket>,
+    /// The first version of the call's record that has them. The latest one may never be committed
+    /// while the host repeats an order, because each repetition adds a version.
+    pub(crate) version: Version,
+    /// The start of the call.
+    pub(crate) started: Instant,
 }
 
 pub(crate) struct Settling {

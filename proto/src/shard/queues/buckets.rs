@@ -14,23 +14,39 @@ fn name(bucket: u8) -> String {
 
 /// Passes the committed values of the buckets that this shard owns to the reporter.
 pub(super) fn report(cx: &mut ShardContext, now: Instant) {
-    cx.queues.has_bucket_changed = false;
     for bucket in 0..BUCKETS {
         let key = shared_record::key_of(cx, &name(bucket));
         let owned = cx.cluster.owned(key);
-        if owned.is_active() && !owned.is_committed() {
-            cx.queues.has_bucket_changed = true;
-            continue;
-        }
-
         let record = shared_record::owned_record(cx, key, now).zip(owned.epoch());
         let value = record.map(|(record, epoch)| BucketValue {
             epoch,
             version: record.version.map(|SharedVersion(version)| version),
             bytes: record.value.unwrap_or_default(),
         });
-        cx.queues.core.reporter.set_bucket(bucket, value);
+
+        let queues = &mut cx.queues;
+        let earlier = queues.uncommitted_buckets.remove(&bucket);
+        let Some(latest) = owned
+            .version()
+            .zip(value.clone())
+            .filter(|_| !owned.is_committed())
+        else {
+            queues.core.reporter.set_bucket(bucket, value);
+            continue;
+        };
+
+        // Each repeated write adds a version, so the report does not wait for the latest one.
+        let awaited = match earlier.filter(|(_, value)| value.epoch == latest.1.epoch) {
+            Some((version, value)) if owned.has_committed(version) => {
+                queues.core.reporter.set_bucket(bucket, Some(value));
+                latest
+            }
+            Some(earlier) => earlier,
+            None => latest,
+        };
+        queues.uncommitted_buckets.insert(bucket, awaited);
     }
+    cx.queues.has_bucket_changed = !cx.queues.uncommitted_buckets.is_empty();
 }
 
 pub(super) fn write(cx: &mut ShardContext, write: BucketWrite, now: Instant) {

@@ -18,7 +18,7 @@ use callring_queues::{
 use callring_sip::method::Method;
 
 use super::calls::CallsHandler;
-use super::common::{Settling, codec, forward, key_of_user};
+use super::common::{ChangedTickets, Settling, codec, forward, key_of_user};
 use super::context::ShardContext;
 use super::registrar;
 use super::startup_hold::StartupHold;
@@ -127,12 +127,14 @@ fn refresh(cx: &mut ShardContext, now: Instant) {
 /// Passes the tickets whose records have been committed to the reporter.
 fn publish_committed(cx: &mut ShardContext, now: Instant) {
     let queues = &mut cx.queues;
-    let is_committed = |key: &CallId, _: &mut _| cx.cluster.owned(*key).is_committed();
-    for (key, (tickets, started)) in queues.uncommitted.extract_if(.., is_committed) {
+    let is_committed = |key: &CallId, changed: &mut ChangedTickets| {
+        cx.cluster.owned(*key).has_committed(changed.version)
+    };
+    for (key, changed) in queues.uncommitted.extract_if(.., is_committed) {
         let committed = CallTickets {
             epoch: cx.cluster.owned(key).epoch().unwrap_or(0),
-            age: now.since(started),
-            tickets,
+            age: now.since(changed.started),
+            tickets: changed.tickets,
         };
         queues.core.reporter.publish(key, committed, now);
     }
@@ -168,7 +170,7 @@ fn is_settled(cx: &mut ShardContext, now: Instant) -> bool {
         if !settling.has_adopted {
             settling.awaited.extend(queues.uncommitted.keys());
         }
-        settling.has_adopted = gauges.ownerless == 0;
+        settling.has_adopted = gauges.ownerless == 0 && gauges.activating == 0;
         settling
             .awaited
             .retain(|key| queues.uncommitted.contains_key(key));
