@@ -13,7 +13,7 @@ jobs:
       matrix:
         # cluster-tests/long-parts.txt defines them.
         part: [
-          combined-1, combined-2, combined-3, combined-4, reverts,
+          combined-1, combined-2, combined-3, combined-4, queues, reverts,
           simulator, virtual-ip, store-faults-1, store-faults-2, store-faults-3, store-faults-4,
           store-faults-5, random-faults, interop, transfers, releases, engines,
           fuzz, features, connections-1, connections-2, vip-service,

@@ -105,6 +105,13 @@ impl<'a> Dialog<'a> {
             .map(|(at, _)| at)
     }
 
+    /// When the cluster first acknowledged the answer of a callee.
+    pub(crate) fn acknowledged(&self) -> Option<Duration> {
+        let acks = self.requests(false, Method::Ack);
+        let first = acks.map(|ack| ack.request.sent).min();
+        first.filter(|_| self.answered.is_some())
+    }
+
     /// The transactions with this sender and method.
     pub(crate) fn requests(
         &self,

@@ -1,4 +1,5 @@
-//! The situations in which `docs/guarantees.md` and `docs/partitions.md` permit a check to fail.
+//! The situations in which the manual, mostly `docs/guarantees.md` and `docs/partitions.md`,
+//! permits a check to fail.
 
 /// A documented limit of the guarantees. A report counts how often each one excused a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,11 +47,15 @@ pub enum Exemption {
     LegEndedAgain,
     /// A returning node rejected its copy of a request that another node had long accepted.
     StaleCopyRejected,
+    /// Each side of a partition had a host for the queues. Only the simulator can tell.
+    TwoQueueHosts,
+    /// A peer's call was refused at its `max_calls`, while a failed member's calls counted twice.
+    CallsCountedTwice,
 }
 
 impl Exemption {
     /// All exemptions.
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 22] = [
         Self::OwnerFailedBeforeAnswer,
         Self::TooManyFaults,
         Self::AllNodesDown,
@@ -71,6 +76,8 @@ impl Exemption {
         Self::SubscriptionNotStored,
         Self::LegEndedAgain,
         Self::StaleCopyRejected,
+        Self::TwoQueueHosts,
+        Self::CallsCountedTwice,
     ];
 
     /// Whether it can apply to one fault among three nodes whose address follows their readiness.
@@ -87,6 +94,7 @@ impl Exemption {
                 | Self::ProbeLost
                 | Self::LegEndedAgain
                 | Self::StaleCopyRejected
+                | Self::CallsCountedTwice
         )
     }
 
@@ -129,6 +137,10 @@ impl Exemption {
                 "A new owner cannot know whether a leg's INVITE or BYE was delivered."
             }
             Self::StaleCopyRejected => "The copy can get an error response when that node returns.",
+            Self::TwoQueueHosts => "each has a host for its own callers",
+            Self::CallsCountedTwice => {
+                "The calls of a failed member count until it is declared down."
+            }
             Self::NodeReachedNoOwner => "Its message waits for the heal and can time out",
             Self::HangUpDelayed => "A hang-up is billed until it reaches the owner.",
             Self::CutOffMemberResponds503 => {

@@ -220,7 +220,9 @@ impl Script {
 fn each_exemption_quotes_the_guarantees() {
     let pages = concat!(
         include_str!("../../../docs/guarantees.md"),
-        include_str!("../../../docs/partitions.md")
+        include_str!("../../../docs/partitions.md"),
+        include_str!("../../../docs/queues.md"),
+        include_str!("../../../docs/configuration.md")
     );
     let words = pages.split_whitespace();
     let guarantees = words.collect::<Vec<_>>().join(" ");

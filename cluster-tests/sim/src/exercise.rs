@@ -86,6 +86,10 @@ exercise! {
     transcripts 0 "transcribed parts of recordings",
     pbx_registrations 0 "registrations at a PBX",
     pbx_resubscriptions 0 "subscriptions that were moved to another PBX",
+    queued_callers 0 "callers of a queue that were served",
+    taken_callers 0 "callers taken by a leg that dialled their queue",
+    ranks_compared 0 "offers compared with a waiting caller",
+    full_trunks 0 "paced calls that took their trunk's last channel",
     to_the_last 3 "runs until no state was left",
 }
 

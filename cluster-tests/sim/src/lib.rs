@@ -30,6 +30,7 @@ pub mod outage;
 mod pbx;
 mod plan;
 mod queue;
+mod queues;
 mod random;
 mod redial;
 mod remote;

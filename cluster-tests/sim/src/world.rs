@@ -25,6 +25,7 @@ use crate::node::name;
 use crate::offer_answer::Negotiations;
 use crate::pbx::PbxSite;
 use crate::plan::{CALLS_START, Kind, Plan};
+use crate::queues::CallCentre;
 use crate::redial::Farm;
 use crate::remote::Customers;
 use crate::trunk::Carrier;
@@ -90,6 +91,7 @@ impl World {
             ) => Box::new(MediaCalls::new(kind)),
             Some(WorkloadKind::Redial) => Box::new(Farm::new()),
             Some(WorkloadKind::Pbx) => Box::<PbxSite>::default(),
+            Some(WorkloadKind::Queues) => Box::<CallCentre>::default(),
             None if plan.offer_answer.is_some() => Box::<Negotiations>::default(),
             None if plan.trunk => Box::<Carrier>::default(),
             None if plan.customers > 0 => Box::<Customers>::default(),

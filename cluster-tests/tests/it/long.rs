@@ -90,6 +90,10 @@ long_runs! {
                 => guarantees_hold_for_random_workloads_and_faults,
         }
 
+        mod queues {
+            "sim --one-fault --workload queues --seeds 1000" => queues_survive_one_fault,
+        }
+
         mod reverts {
             "sim --combined --mutations --seeds 200" => each_reverted_partition_rule_is_detected,
         }

@@ -215,16 +215,20 @@ fn has_delayed_bye(judge: &Judge<'_>, call: &Call<'_>, billed: Duration) -> bool
 /// The earliest and the latest time at which the cluster can have answered the call. They differ if
 /// a fault delayed the 2xx after the owner had accepted the call.
 fn answer_times(judge: &Judge<'_>, call: &Call<'_>) -> Option<TimeRange> {
-    let invite = call.parties().next()?.invite?;
+    let party = call.parties().next()?;
+    let invite = party.invite?;
     let answer = invite
         .responses
         .iter()
         .find(|response| response.is_success())?
         .times;
     if !invite.from_endpoint {
+        // The node that has first received the 2xx may have had no owner in reach.
+        let acknowledged = party.acknowledged();
+        let delayed = acknowledged.filter(|at| judge.is_disturbed(answer.sent, *at));
         return Some(TimeRange {
             earliest: answer.sent,
-            latest: answer.received.unwrap_or(answer.sent),
+            latest: delayed.or(answer.received).unwrap_or(answer.sent),
         });
     }
 

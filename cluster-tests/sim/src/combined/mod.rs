@@ -111,6 +111,8 @@ pub enum WorkloadKind {
     Twiml,
     /// Calls to a webhook application that collects speech and transcribes a recording.
     Speech,
+    /// Calls that wait in queues for agents, and originated calls that wait for their trunk.
+    Queues,
 }
 
 impl Dimension for WorkloadKind {
@@ -126,6 +128,8 @@ impl Dimension for WorkloadKind {
         (Self::Rooms, "rooms", 0),
         (Self::Twiml, "twiml", 0),
         (Self::Speech, "speech", 0),
+        // This one runs only if it is fixed.
+        (Self::Queues, "queues", 0),
     ];
 }
 
@@ -412,11 +416,11 @@ fn draw_plan(seed: u64, fixed: Selection) -> Plan {
         frame_duplication: rng.random_range(0..20),
         skew_ppm: 100,
         recovery_time: RECOVERY_TIME,
-        // Registrations outlast the run.
+        // Registrations and logins outlast the run.
         check_residue: rng.random_range(0..25) == 0
             && !matches!(
                 combination.workload,
-                WorkloadKind::Registrar | WorkloadKind::Pbx
+                WorkloadKind::Registrar | WorkloadKind::Pbx | WorkloadKind::Queues
             ),
         ..Plan::calm(seed)
     };
@@ -428,6 +432,7 @@ fn draw_plan(seed: u64, fixed: Selection) -> Plan {
         | WorkloadKind::Streams
         | WorkloadKind::Redial
         | WorkloadKind::Pbx
+        | WorkloadKind::Queues
         | WorkloadKind::Rooms
         | WorkloadKind::Speech
         | WorkloadKind::Twiml => {}
@@ -454,7 +459,13 @@ mod tests {
 
     #[test]
     fn each_workload_meets_each_fault_in_each_topology() {
-        let names = (0..10_000).map(|seed| combination(seed, Selection::default()).names());
+        let queues = Selection {
+            workload: Some(WorkloadKind::Queues),
+            ..Selection::default()
+        };
+        let drawn = (0..10_000).map(|seed| combination(seed, Selection::default()));
+        let fixed = (0..2_000).map(|seed| combination(seed, queues));
+        let names = drawn.chain(fixed).map(Combination::names);
         let met = names.map(|[workload, topology, _, fault]| (workload, topology, fault));
         // A bridge needs a third node.
         let pairs = Topology::VALUES.len() * FaultKind::VALUES.len() - 1;

@@ -189,7 +189,7 @@ impl Phone {
     /// Rings and responds as the callee, or cancels as the caller.
     fn step_early(&mut self, no: CallNo, step: &mut Step<'_>) {
         let received = self.agent.call(no).incoming.first();
-        if let Some((invite, (ring, status))) = received.zip(self.script.response) {
+        if let Some((invite, (ring, status))) = received.zip(self.script.response_to(no)) {
             let at = Instant::START + invite.at;
             if invite.answered == 0 {
                 self.agent.respond(step.clock(), no, 180);
@@ -216,12 +216,18 @@ impl Phone {
             .filter(move |request| request.call == no)
     }
 
+    /// Whether the phone has sent a BYE in this call.
+    pub(crate) fn is_hanging_up(&self, no: CallNo) -> bool {
+        self.requests(no)
+            .any(|request| request.method == Method::Bye)
+    }
+
     fn step_confirmed(&mut self, no: CallNo, is_request_due: bool, step: &mut Step<'_>) {
         let call = self.agent.call(no);
         let invite = call
             .incoming
             .first()
-            .filter(|_| self.script.response.is_some());
+            .filter(|_| self.script.response_to(no).is_some());
         if invite.is_some_and(|invite| !call.has_ack(invite.cseq)) {
             // RFC 3261 13.3.1.4 and 15: the callee waits for the ACK, and hangs up if none comes.
             let answered = call.answered.map(|(at, _)| Instant::START + at);
@@ -237,11 +243,8 @@ impl Phone {
         let pending = pending
             .map(|request| Instant::START + request.sent_at)
             .max();
-        let is_hanging_up = self
-            .requests(no)
-            .any(|request| request.method == Method::Bye);
 
-        if is_hanging_up || step.is_due(self.script.hangs_up_at) {
+        if self.is_hanging_up(no) || step.is_due(self.script.end_of(no)) {
             if pending.is_none() || step.is_due(pending.map(|at| at + HANG_UP_DELAY)) {
                 self.hang_up(no, step);
             }

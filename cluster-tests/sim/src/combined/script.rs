@@ -1,8 +1,11 @@
 //! Draws what the two parties of a call do, and when. Many of the times are close to the start or
 //! the end of a fault.
 
+use std::collections::BTreeMap;
+
 use callring_proto::base::rng::Rng;
 use callring_proto::base::time::{Duration, Instant};
+use callring_test_ua::CallNo;
 use rand::RngExt as _;
 
 use super::FaultKind;
@@ -28,6 +31,28 @@ pub(crate) struct Script {
     /// When the party sends an INFO or a re-INVITE, latest first.
     pub(crate) requests: Vec<Instant>,
     pub(crate) hangs_up_at: Option<Instant>,
+    /// What a callee does instead in single calls.
+    pub(crate) by_call: BTreeMap<CallNo, CallScript>,
+}
+
+/// The actions of a callee in one call.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CallScript {
+    /// See [`Script::response`].
+    pub(crate) response: (Duration, u16),
+    pub(crate) hangs_up_at: Instant,
+}
+
+impl Script {
+    pub(super) fn response_to(&self, no: CallNo) -> Option<(Duration, u16)> {
+        let own = self.by_call.get(&no);
+        own.map(|call| call.response).or(self.response)
+    }
+
+    pub(super) fn end_of(&self, no: CallNo) -> Option<Instant> {
+        let own = self.by_call.get(&no);
+        own.map(|call| call.hangs_up_at).or(self.hangs_up_at)
+    }
 }
 
 /// Draws the scripts of the caller and the callee.

@@ -60,6 +60,18 @@ pub enum Invariant {
     OneRecording,
     /// The caller of a farm stays connected to exactly one server.
     OneServer,
+    /// No caller is offered to an agent while one before it waits.
+    ServedInOrder,
+    /// A caller of a queue talks to one agent.
+    OneAgent,
+    /// A queue rings no agent that has a call.
+    OneCaller,
+    /// A caller that waits in a queue is served in the end.
+    CallersServed,
+    /// An acknowledged login or pause of an agent lasts.
+    LoginsKept,
+    /// Each originated call is dialled when its trunk has a channel, and is answered at most once.
+    CallsPaced,
     /// The run has exercised its workload.
     Exercised,
     /// No ERROR is logged, and every message that a node sends can be parsed.

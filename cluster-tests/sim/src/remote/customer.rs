@@ -17,7 +17,7 @@ use serde_json::json;
 use super::application::ReceivedEvent;
 
 /// The name of the remote application.
-pub(super) const APP: &str = "menu";
+pub(crate) const APP: &str = "menu";
 /// Per-call limits: DTMF digits, signals and attempts at control requests.
 const DIGITS_MAX: u32 = 9;
 const SIGNALS: u32 = 2;

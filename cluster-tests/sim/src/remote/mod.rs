@@ -18,6 +18,7 @@ use callring_proto::io::{ControlRequest, ControlResponse};
 use callring_proto::sip::Message;
 use rand::RngExt as _;
 
+pub(crate) use self::customer::APP;
 use self::customer::Customer;
 pub(crate) use self::webhook::{Delivery, MediaEngine, Webhook};
 use crate::cluster::driver::{Driver, Workload};

@@ -130,10 +130,9 @@ impl Webhook {
         );
     }
 
-    /// Returns the application of a node, with or without a media engine.
-    pub(crate) fn apps(&self, engine: MediaEngine) -> Apps {
+    pub(crate) fn settings(engine: MediaEngine) -> Settings {
         let media = engine == MediaEngine::Present;
-        let settings = Settings {
+        Settings {
             name: APP,
             timeout: TIMEOUT,
             patience: Duration::from_mins(10),
@@ -143,10 +142,14 @@ impl Webhook {
             dial_to: Vec::new(),
             media,
             recordings: media,
-        };
+        }
+    }
+
+    /// Returns the application of a node, with or without a media engine.
+    pub(crate) fn apps(&self, engine: MediaEngine) -> Apps {
         let router = |_: &Message, _: Source<'_>| Err::<Route, _>(Reply::new(404));
 
-        Remote::new(settings, Arc::new(router))
+        Remote::new(Self::settings(engine), Arc::new(router))
             .twiml(self.twiml.is_some())
             .recogniser(self.has_recogniser)
             .into()

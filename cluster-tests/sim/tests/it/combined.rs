@@ -62,6 +62,38 @@ fn one_fault_among_three_needs_no_exemption_for_partitions() {
 }
 
 #[test]
+fn queues_keep_their_order_under_each_single_fault() {
+    let mut total = Exercise::default();
+    let faults = [
+        FaultKind::Kill,
+        FaultKind::Pause,
+        FaultKind::Unplug,
+        FaultKind::Partition,
+    ];
+    for (seed, fault) in (0..).zip(faults) {
+        let selection = Selection {
+            workload: Some(WorkloadKind::Queues),
+            fault: Some(fault),
+            is_one_fault: true,
+            ..Selection::default()
+        };
+        let outcome = run(selection, seed);
+        let violations = outcome.violations;
+        assert!(violations.is_empty(), "{fault:?}: {violations:?}");
+        total.add(&outcome.exercise);
+    }
+
+    assert!(
+        total.queued_callers > 60 && total.taken_callers > 0,
+        "{total}"
+    );
+    assert!(
+        total.ranks_compared > 200 && total.full_trunks > 8,
+        "{total}"
+    );
+}
+
+#[test]
 fn mixed_versions_lose_no_call_when_a_node_is_killed_or_unplugged() {
     let mut total = Exercise::default();
     for (fault, seeds) in [(FaultKind::Kill, 0..12), (FaultKind::Unplug, 12..24)] {
