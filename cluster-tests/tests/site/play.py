@@ -26,6 +26,7 @@ import asterisk_calls
 import billing
 import call_queue
 import auto_relay
+import campaigns
 import captures
 import cluster_commands
 import conferences
@@ -63,6 +64,8 @@ import places
 import planned_stops
 import production
 import prompts
+import queue_settings
+import queues
 import readiness
 import recipes
 import recording_faults
@@ -86,6 +89,7 @@ import twiml
 import twiml_accounts
 import twiml_conferences
 import twiml_limits
+import twiml_queues
 import twiml_storage
 import upgrades
 import vip_service
@@ -101,7 +105,8 @@ SCENES.update(documented_apps.SCENES)
 SCENES.update({**call_queue.SCENES, **consultation.SCENES, **development.SCENES, **stream_ends.SCENES})
 SCENES.update({**conferences.SCENES, **leg_audio.SCENES, **twiml.SCENES})
 SCENES.update({**twiml_accounts.SCENES, **twiml_conferences.SCENES, **twiml_storage.SCENES})
-SCENES.update(twiml_limits.SCENES)
+SCENES.update({**twiml_limits.SCENES, **twiml_queues.SCENES})
+SCENES.update({**queues.SCENES, **queue_settings.SCENES, **campaigns.SCENES})
 SCENES.update(dependencies.SCENES)
 SCENES.update({**addresses.SCENES, **lists.SCENES, **readiness.SCENES})
 SCENES.update(planned_stops.SCENES)
