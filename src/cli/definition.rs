@@ -9,7 +9,7 @@ use super::{Cli, examples, help, output};
 use crate::service::Executable;
 
 /// The commands that start or operate the built-in applications, or the units of the package.
-const BUILTIN_COMMANDS: [&str; 8] = [
+const BUILTIN_COMMANDS: [&str; 9] = [
     "cluster",
     "dev",
     "demo",
@@ -17,6 +17,7 @@ const BUILTIN_COMMANDS: [&str; 8] = [
     "route",
     "users",
     "conferences",
+    "queues",
     "media",
 ];
 

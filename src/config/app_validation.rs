@@ -137,6 +137,7 @@ fn validate_source(
         .problems
         .extend(routing::invalid_registered_targets(&raw.routes, &app));
 
+    super::queue_targets::validate(check, &raw.remotes, &app);
     apply_open(check, raw, sip, &mut app);
     app
 }

@@ -159,6 +159,7 @@ impl NodeRuntime {
 
         let cdr_sinks = apps.cdr_sinks().to_vec();
         let versions = apps.versions();
+        self.apps.send_replace(apps.clone());
         let apps = Box::new(apps.with_node_defaults());
         self.broadcast_and_wait(|done| LocalInput::ReloadApps(apps.clone(), done))
             .await;
