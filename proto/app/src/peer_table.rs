@@ -31,6 +31,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use callring_base::flow::{Flow, Transport};
+use callring_base::ids::MemberId;
 use callring_base::peer::{AddressSet, PeerName, PeerReport, PeerReportMap, PeerRules};
 use callring_base::time::{Duration, Instant};
 use callring_sip::dialog::next_hop_of;
@@ -89,6 +90,8 @@ pub struct PeerTable {
     local_domains: Vec<String>,
     /// See [`PeerTable::has_egress_rules`].
     has_egress_rules: bool,
+    /// Whether any entry has inherited calls.
+    has_inherited: bool,
     /// The latest report that was sent. An identical one is not sent again.
     last_report: PeerReportMap,
     last_report_at: Instant,
@@ -104,6 +107,9 @@ struct PeerEntry {
     calls: u32,
     /// This shard's recent calls, for `max_cps`.
     rate: CallRate,
+    /// The calls that this shard has taken over from each failed member whose last report still
+    /// counts them.
+    inherited: BTreeMap<MemberId, u32>,
     /// The merged reports of the other shards and members.
     remote: PeerReport,
     /// The addresses that do not respond to OPTIONS.
@@ -166,6 +172,7 @@ impl PeerEntry {
             rules,
             calls: 0,
             rate: CallRate::new(),
+            inherited: BTreeMap::new(),
             remote: PeerReport::default(),
             failing_pings: Vec::new(),
             pings: false,
@@ -185,6 +192,7 @@ impl PeerEntry {
 
         self.calls = previous.calls;
         self.rate = previous.rate;
+        self.inherited = previous.inherited;
         self.remote = previous.remote;
 
         // Without pings, a down address would never be marked up again.
@@ -210,11 +218,16 @@ impl PeerEntry {
         self.rules.names.iter().zip(&self.resolved)
     }
 
+    /// Returns the number of this shard's calls that no other report counts.
+    fn unreported_calls(&self) -> u32 {
+        self.calls.saturating_sub(self.inherited.values().sum())
+    }
+
     /// Checks whether one more call may start, in addition to `pending` calls that are not counted
     /// yet.
     fn check_limits(&self, pending: u32, now: Instant) -> Result<(), PeerLimitExceeded> {
         let calls = self
-            .calls
+            .unreported_calls()
             .saturating_add(self.remote.calls)
             .saturating_add(pending);
         if self.rules.max_calls.is_some_and(|max| calls >= max) {
@@ -276,7 +289,7 @@ impl PeerEntry {
         let rate = self.rate.demand(now);
         let reports_rate = self.rules.max_cps.is_some() && rate > 0;
         PeerReport {
-            calls: self.calls,
+            calls: self.unreported_calls(),
             rates: if reports_rate { vec![rate] } else { Vec::new() },
             down: self.pings.then(|| self.failing_pings.clone()),
         }
@@ -326,6 +339,7 @@ impl PeerTable {
     pub fn new(rules: Vec<PeerRules>) -> Self {
         Self {
             has_egress_rules: rules.iter().any(has_egress_rules),
+            has_inherited: false,
             indexes: index_by_name(&rules),
             overloaded: TimedAddresses::default(),
             servers: Servers::default(),
@@ -613,6 +627,36 @@ impl PeerTable {
             None => self.unconfigured_calls.entry(peer.to_owned()).or_default(),
         };
         *calls = calls.saturating_add(1);
+    }
+
+    /// Notes that a counted call with `peer` comes from a failed member, whose report has it too.
+    pub fn inherit(&mut self, peer: &str, from: MemberId) {
+        if let Some(entry) = self.entry_mut(peer) {
+            *entry.inherited.entry(from).or_default() += 1;
+            self.has_inherited = true;
+        }
+    }
+
+    /// Returns whether [`Self::retain_inherited`] has anything to check.
+    #[must_use]
+    pub const fn has_inherited(&self) -> bool {
+        self.has_inherited
+    }
+
+    /// Counts the calls from each member in full again, unless its report is still outdated.
+    pub fn retain_inherited(&mut self, is_outdated: impl Fn(MemberId) -> bool, now: Instant) {
+        let mut has_changed = false;
+        self.has_inherited = false;
+        for PeerEntry { inherited, .. } in &mut self.peers {
+            let count = inherited.len();
+            inherited.retain(|member, _| is_outdated(*member));
+            has_changed |= inherited.len() < count;
+            self.has_inherited |= !inherited.is_empty();
+        }
+
+        if has_changed {
+            self.schedule_report(now);
+        }
     }
 
     /// Stops counting a call with `peer` that has ended or left this shard.

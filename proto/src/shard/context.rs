@@ -336,6 +336,17 @@ impl ShardContext {
         }
     }
 
+    /// Returns whether a member's report of its calls with peers still counts, although the member
+    /// does not respond.
+    pub(crate) fn has_outdated_report(&self, member: MemberId) -> bool {
+        self.node.view.is_live(member)
+            && self
+                .cluster
+                .connectivity()
+                .silent_members()
+                .contains(&member)
+    }
+
     pub(crate) fn next_output(&mut self) -> Option<Output> {
         self.outbox
             .pop()

@@ -1,5 +1,7 @@
 //! Serves the requests of operators and API clients at the host.
 
+use std::collections::BTreeMap;
+
 use callring_base::time::Instant;
 
 use super::queue::Queue;
@@ -106,7 +108,7 @@ impl Host {
         let joining = self.directory.pending_logins(name);
         let joining = Vec::from_iter(joining.filter(|identity| !is_member(identity)));
         let is_new = !is_member(&agent.identity) && !joining.contains(&&agent.identity);
-        let count = members.map_or(0, |all| all.len()) + joining.len();
+        let count = members.map_or(0, BTreeMap::len) + joining.len();
         if login != Login::LoggedOut && is_new && count >= AGENTS_MAX {
             return Err(QueueError::TooManyAgents);
         }

@@ -76,6 +76,17 @@ impl CallsHandler<'_> {
             self.retain_tombstone(key, now - age, now);
         }
 
+        // A failed member cannot withdraw the call from the count that it has last reported.
+        if !has_ended
+            && !call.peers.is_empty()
+            && let Some(previous) = takeover.previous_owner
+            && self.cx.has_outdated_report(previous)
+        {
+            for (_, peer) in &call.peers {
+                self.cx.peers.inherit(peer, previous);
+            }
+        }
+
         let pending = PendingLeg::take(&mut call.sip);
         self.insert(key, Box::new(call), now);
         self.keep_unconfirmed_byes(key, EndCause::Lost, now);

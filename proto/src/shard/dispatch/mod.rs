@@ -675,6 +675,13 @@ impl Shard {
     }
 
     fn poll_peer_reports(&mut self, now: Instant) -> Option<Output> {
+        if self.cx.peers.has_inherited() {
+            let members = self.cx.node.view.live().map(|info| info.id);
+            let outdated = Vec::from_iter(members.filter(|id| self.cx.has_outdated_report(*id)));
+            let is_outdated = |member| outdated.contains(&member);
+            self.cx.peers.retain_inherited(is_outdated, now);
+        }
+
         let reports = self.cx.peers.take_due_report(now)?;
         self.on_peers_changed(now); // This shard's own pings may have failed.
         Some(Output::Peers(reports))
