@@ -103,7 +103,6 @@ fn calls_of_a_failed_member_are_reported_once() {
     assert!(reported(&mut centre, &[0]) > 0);
 
     // The member's last report counts until it is declared down.
-    centre.world.kill(0);
     centre.world.close_port(0);
     assert_eq!(reported(&mut centre, &[0, 1, 2]), 12);
     assert_eq!(centre.world.total(|summary| summary.calls_owned), 12);
