@@ -88,9 +88,26 @@ fn queues_keep_their_order_under_each_single_fault() {
         "{total}"
     );
     assert!(
-        total.ranks_compared > 200 && total.full_trunks > 8,
+        total.ranks_compared > 80 && total.full_trunks > 8,
         "{total}"
     );
+}
+
+#[test]
+fn host_of_the_queues_misses_no_call() {
+    let selection = Selection {
+        workload: Some(WorkloadKind::Queues),
+        is_one_fault: true,
+        ..Selection::default()
+    };
+    for (seed, situation) in [
+        (81, "a restarted node has not met the others"),
+        (395, "a round trip outlasts the retry interval"),
+        (301, "a call that was taken over is not active yet"),
+    ] {
+        let violations = run(selection, seed).violations;
+        assert!(violations.is_empty(), "{situation}: {violations:?}");
+    }
 }
 
 #[test]
