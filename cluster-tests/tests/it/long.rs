@@ -91,7 +91,7 @@ long_runs! {
         }
 
         mod queues {
-            "sim --one-fault --workload queues --from 700 --seeds 300" => queues_survive_one_fault,
+            "sim --one-fault --workload queues --seeds 1000" => queues_survive_one_fault,
         }
 
         mod reverts {

@@ -21,6 +21,8 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(5);
 const MOVE_DELAY: Duration = Duration::from_secs(1);
 /// How long a call without tickets is reported, so that it overrides its previous owner's report.
 pub(crate) const TOMBSTONE_LIFETIME: Duration = Duration::from_secs(30);
+/// How long a former owner reports a bucket, while its next owner may still be claiming it.
+const BUCKET_MOVE_TIMEOUT: Duration = Duration::from_secs(10);
 const FACTS_PER_REPORT: usize = 256;
 
 /// The tickets of a call, at the time when its record was committed.
@@ -105,6 +107,8 @@ pub struct Reporter {
     trunks: BTreeMap<String, u32>,
     full_trunks: BTreeSet<String>,
     buckets: BTreeMap<u8, BucketValue>,
+    /// The buckets that this shard no longer owns, and when each is forgotten.
+    moved_buckets: BTreeMap<u8, Instant>,
     log: Log,
 
     pub(crate) session: u64,
@@ -258,17 +262,19 @@ impl Reporter {
     }
 
     /// Sets the committed value of a bucket, or `None` if this shard does not own the bucket.
-    pub fn set_bucket(&mut self, index: u8, value: Option<BucketValue>) {
-        match value {
-            Some(value) if self.buckets.get(&index) == Some(&value) => {}
-            Some(value) => {
-                self.buckets.insert(index, value);
-                self.log.touch(Subject::Bucket(index));
+    pub fn set_bucket(&mut self, index: u8, value: Option<BucketValue>, now: Instant) {
+        let Some(value) = value else {
+            if self.buckets.contains_key(&index) {
+                let until = now + BUCKET_MOVE_TIMEOUT;
+                self.moved_buckets.entry(index).or_insert(until);
             }
-            None => {
-                self.buckets.remove(&index);
-                self.log.remove(&Subject::Bucket(index));
-            }
+            return;
+        };
+
+        self.moved_buckets.remove(&index);
+        if self.buckets.get(&index) != Some(&value) {
+            self.buckets.insert(index, value);
+            self.log.touch(Subject::Bucket(index));
         }
     }
 
@@ -348,7 +354,8 @@ impl Reporter {
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         let retry = self.in_flight.as_ref().and_then(|sent| sent.retry_at);
         let expiry = self.expiries.first().map(|(at, _)| *at);
-        retry.into_iter().chain(expiry).min()
+        let moves = self.moved_buckets.values().copied();
+        retry.into_iter().chain(expiry).chain(moves).min()
     }
 
     /// Returns whether a report has had no acknowledgement in time.
@@ -370,6 +377,11 @@ impl Reporter {
                 // The host may still have the call's tickets.
                 self.publish(key, call.tickets, now);
             }
+        }
+
+        for (index, _) in self.moved_buckets.extract_if(.., |_, until| *until <= now) {
+            self.buckets.remove(&index);
+            self.log.remove(&Subject::Bucket(index));
         }
 
         let is_late = |sent: &mut InFlight| sent.retry_at.take_if(|at| *at <= now).is_some();

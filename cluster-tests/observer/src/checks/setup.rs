@@ -130,7 +130,9 @@ fn check_ringing(judge: &mut Judge<'_>, call: &Call<'_>) {
     let answers = call.callees().filter_map(|callee| {
         let invite = callee.invite?;
         if judge.settings.forks {
-            return callee.acknowledged();
+            // The answer of a leg that has been cancelled is acknowledged only to be hung up.
+            let is_cancelled = callee.requests(false, Method::Cancel).next().is_some();
+            return callee.acknowledged().filter(|_| !is_cancelled);
         }
         if !judge.taps_nodes {
             return callee.answered;

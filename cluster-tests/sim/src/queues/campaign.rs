@@ -19,7 +19,7 @@ use crate::ua::Host;
 
 const CALLS: usize = 16;
 /// The ring timeout. The carrier does not repeat a rejection that a fault has lost.
-const RING_S: u64 = 20;
+const RING_S: u64 = 6;
 /// The channels that paced calls may use. They leave a fifth free.
 const PACED_CHANNELS: usize = (CHANNELS - CHANNELS.div_ceil(5)) as usize;
 

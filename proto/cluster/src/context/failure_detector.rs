@@ -561,10 +561,11 @@ impl FailureDetector {
         let owes = |contact: &ContactState| {
             !contact.port_closed && (contact.due_since.is_some() || contact.silent)
         };
+        // A frame that was in flight when the timeout began may be the last one before the fault.
         let is_recent = |contact: &ContactState| {
             contact
                 .received_at
-                .is_some_and(|at| now.since(at) < self.base_timeout(contact))
+                .is_some_and(|at| now.since(at) < self.base_timeout(contact) / 4 * 3)
         };
         !self.alone && self.has_several(owes) && !self.contacts.values().any(is_recent)
     }

@@ -31,14 +31,14 @@ pub(super) fn report(cx: &mut ShardContext, now: Instant) {
             .zip(value.clone())
             .filter(|_| !owned.is_committed())
         else {
-            queues.core.reporter.set_bucket(bucket, value);
+            queues.core.reporter.set_bucket(bucket, value, now);
             continue;
         };
 
         // Each repeated write adds a version, so the report does not wait for the latest one.
         let awaited = match earlier.filter(|(_, value)| value.epoch == latest.1.epoch) {
             Some((version, value)) if owned.has_committed(version) => {
-                queues.core.reporter.set_bucket(bucket, Some(value));
+                queues.core.reporter.set_bucket(bucket, Some(value), now);
                 latest
             }
             Some(earlier) => earlier,

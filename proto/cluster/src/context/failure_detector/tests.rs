@@ -198,6 +198,17 @@ fn isolation_lasts_until_its_timeout() {
 }
 
 #[test]
+fn last_frame_before_a_partition_does_not_hide_the_isolation() {
+    let (mut detector, others) = with_members(3);
+    detector.expect_reply(others[0], at(100));
+    detector.expect_reply(others[1], at(100));
+    detector.on_received(others[2], at(101));
+
+    let expired = detector.expire(false, at(150));
+    assert!(expired.isolated && expired.silent.is_empty());
+}
+
+#[test]
 fn ping_on_an_idle_link_is_no_sign_of_a_lost_network() {
     let (mut detector, others) = with_members(2);
     detector.expect_reply(others[0], at(100));
