@@ -6,7 +6,7 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use callring_proto::queues::{CallerSelection, Login, QueueName};
 use callring_runtime::http::server::tokens::Right;
-use callring_runtime::http::server::{HttpError, PathParam, bad_request};
+use callring_runtime::http::server::{HttpError, PathParam, bad_request, not_found};
 use callring_webhooks::RemoteApp;
 use serde::Deserialize;
 use serde_json::json;
@@ -32,6 +32,12 @@ struct LoginBody {
 
 fn queue_of(app: &RemoteApp, name: PathParam) -> Result<QueueName, HttpError> {
     let Path(name) = name.map_err(|error| bad_request(error.body_text()))?;
+    // No caller could enter another queue of an application without code.
+    let only = app.config.listed_agents().filter(|_| app.config.is_agent());
+    if let Some(only) = only.filter(|only| only.queue.name != name) {
+        let reason = format!("the application has only the queue {:?}", only.queue.name);
+        return Err(not_found(reason));
+    }
     queue_name(app.config.settings.name, name)
 }
 

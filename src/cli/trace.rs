@@ -292,12 +292,15 @@ fn render_live_call(response: &CallResponse) -> String {
 fn heading(call: &TracedCall, live: Option<&CallResponse>) -> String {
     let mut line = call.key.to_string();
 
-    let parties = call
-        .entries
-        .iter()
-        .find_map(Entry::parties)
+    // A probe of the caller has the parties in the opposite order.
+    let is_probe =
+        |entry: &&Entry| matches!(&entry.what, EntryKind::Message(sip) if sip.title == "OPTIONS");
+    let (probes, others): (Vec<_>, Vec<_>) = call.entries.iter().partition(is_probe);
+    let parties_in = |entries: Vec<_>| entries.into_iter().find_map(Entry::parties);
+    let parties = parties_in(others)
         .map(|(_, [from, to])| (from, to))
-        .or(live.map(|response| (&response.call.from, &response.call.to)));
+        .or(live.map(|response| (&response.call.from, &response.call.to)))
+        .or_else(|| parties_in(probes).map(|(_, [from, to])| (from, to)));
     if let Some((from, to)) = parties {
         line += &format!("  {} -> {}", escape_controls(from), escape_controls(to));
     }

@@ -9,12 +9,16 @@ use callring_webhooks::config::RawRemote;
 use callring_webhooks::queue;
 
 use super::app::AppConfig;
+use super::routing::check_registered_domain;
 
 pub(super) fn validate(check: &mut Validator, tables: &[RawRemote], app: &AppConfig) {
     for (raw, config) in tables.iter().zip(&app.remotes) {
         if config.listed_agents().is_some() {
             let remote = Remote::new(config.settings.clone(), Arc::new(app.dial_plan()));
-            queue::check_targets(check, raw, config, |order| remote.check_originate(order));
+            queue::check_targets(check, raw, config, |target| {
+                check_registered_domain(app, target)?;
+                queue::check_target(target, |order| remote.check_originate(order))
+            });
         }
     }
 }
@@ -54,6 +58,16 @@ mod tests {
             ("queue.agents = 'route:+3310'", "agents: route:+3310: "),
             ("queue.overflow = 'sip:1@192.0.2.2'", "overflow: sip:1@"),
             ("queue = {}\nconference = {}", "cannot also have"),
+            (
+                "queue.music = 'music.wav'",
+                "needs the application's `sounds`",
+            ),
+            ("queue.music = 'https://example.com/a.wav'", "valid: "),
+            (
+                "queue.agents = 'registered:1@b.example'\n\
+                 [registrar]\ndomains = ['a.example']\nurl = 'https://a.example/'",
+                "\"b.example\" is not one of the `domains`",
+            ),
             ("queue.announce_s = 30", "no effect without `tts_url`"),
             ("url = 'https://a/'\nqueue.ring_s = 5", "ignores `ring_s`"),
         ] {

@@ -439,7 +439,7 @@ pub(super) fn invalid_registered_targets(raw_routes: &[RawRoute], app: &AppConfi
             continue;
         }
 
-        let Some(users) = &app.users else {
+        if app.users.is_none() {
             let text = if raw_routes
                 .iter()
                 .any(|raw| keys::route::AUTH.given(raw).is_some())
@@ -449,26 +449,33 @@ pub(super) fn invalid_registered_targets(raw_routes: &[RawRoute], app: &AppConfi
                 "the registrar is not enabled; set users = \"FILE\" or `url` in [registrar]"
             };
             problems.push(target.problem(text));
-            continue;
-        };
-        let Some((_, domain)) = target.value.rsplit_once('@') else {
-            continue;
-        };
-
-        let is_configured = users
-            .domains
-            .iter()
-            .any(|configured| configured.eq_ignore_ascii_case(domain));
-        if !is_configured && !domain.contains('$') {
-            problems.push(target.problem(format!(
-                "\"{}\" is not one of the `domains` in [registrar]: {}",
-                domain.escape_debug(),
-                users.domains.join(", ")
-            )));
+        } else if let Err(text) = check_registered_domain(app, &target.value) {
+            problems.push(target.problem(text));
         }
     }
 
     problems
+}
+
+/// Checks that a `registered:` target is in one of the registrar's domains.
+pub(super) fn check_registered_domain(app: &AppConfig, target: &str) -> Result<(), String> {
+    let users = app.users.as_ref().filter(|_| is_registered(target));
+    let Some((users, (_, domain))) = users.zip(target.rsplit_once('@')) else {
+        return Ok(());
+    };
+
+    let is_configured = users
+        .domains
+        .iter()
+        .any(|configured| configured.eq_ignore_ascii_case(domain));
+    if is_configured || domain.contains('$') {
+        return Ok(());
+    }
+    Err(format!(
+        "\"{}\" is not one of the `domains` in [registrar]: {}",
+        domain.escape_debug(),
+        users.domains.join(", ")
+    ))
 }
 
 /// Returns a warning for each setting of a route that is valid but cannot have its intended effect.

@@ -8,7 +8,7 @@ use std::fmt::Debug;
 
 use bytes::Bytes;
 use callring_base::{error::BoxError, ids::CallId, peer::PeerRules, task::TaskId};
-use callring_queues::{ListedAgents, Ticket};
+use callring_queues::{ListedAgents, Ticket, WaitingDial};
 use callring_sip::leg::Dial;
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -140,6 +140,13 @@ pub trait App: Send + Sync + 'static {
     fn tickets(&self, state: &Self::State) -> Vec<Ticket> {
         let _ = state;
         Vec::new()
+    }
+
+    /// Returns the call's first dial, while that waits for a trunk.
+    #[doc(hidden)]
+    fn waiting_dial(&self, state: &Self::State) -> Option<WaitingDial> {
+        let _ = state;
+        None
     }
 
     /// Returns the queue that the application's configuration defines.

@@ -11,7 +11,7 @@ use std::panic::catch_unwind;
 use bytes::Bytes;
 use callring_base::extension::PostcardError;
 use callring_base::{error::BoxError, ids::CallId, peer::PeerRules, task::TaskId};
-use callring_queues::{ListedAgents, Ticket};
+use callring_queues::{ListedAgents, Ticket, WaitingDial};
 use callring_sip::{effect::LegId, leg::Dial};
 
 use crate::call::{Call, CallContext, Command};
@@ -78,6 +78,11 @@ pub trait AnyApp: Send + Sync {
     #[doc(hidden)]
     fn tickets(&self, _state: &(dyn Any + Send)) -> Vec<Ticket> {
         Vec::new()
+    }
+    /// See [`App::waiting_dial`].
+    #[doc(hidden)]
+    fn waiting_dial(&self, _state: &(dyn Any + Send)) -> Option<WaitingDial> {
+        None
     }
     /// See [`App::configured_queue`].
     #[doc(hidden)]
@@ -173,6 +178,10 @@ impl<A: App> AnyApp for A {
     fn tickets(&self, state: &(dyn Any + Send)) -> Vec<Ticket> {
         let state = state.downcast_ref();
         state.map_or_default(|state| App::tickets(self, state))
+    }
+
+    fn waiting_dial(&self, state: &(dyn Any + Send)) -> Option<WaitingDial> {
+        App::waiting_dial(self, state.downcast_ref()?)
     }
 
     fn configured_queue(&self) -> Option<&ListedAgents> {

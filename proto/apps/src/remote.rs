@@ -77,7 +77,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use callring_app::inactivity::MediaEndpoint;
-use callring_app::queues::{ListedAgents, Ticket};
+use callring_app::queues::{ListedAgents, Ticket, WaitingDial};
 use callring_app::{App, BoxError, Call, Event, LegId, PeerRules, PeerTable, TaskId};
 use callring_base::ids::CallId;
 pub use commands::check_commands;
@@ -277,6 +277,10 @@ impl App for Remote {
 
     fn tickets(&self, state: &State) -> Vec<Ticket> {
         state.tickets()
+    }
+
+    fn waiting_dial(&self, state: &State) -> Option<WaitingDial> {
+        state.parties.iter().find_map(pacing::waiting_dial)
     }
 
     fn configured_queue(&self) -> Option<&ListedAgents> {

@@ -131,15 +131,18 @@ impl Directory {
         if value.epoch < bucket.epoch {
             return Vec::new();
         }
+        // After a partition, an owner may lack the value until the other side's has been merged.
+        if value.version.is_none() {
+            self.is_dirty |= bucket.version.take().is_some();
+            bucket.is_unreadable = false;
+            return Vec::new();
+        }
         bucket.epoch = value.epoch;
         if value.version == bucket.version {
             return Vec::new();
         }
 
-        let decoded = match value.version {
-            Some(_) => postcard::from_bytes(&value.bytes),
-            None => Ok(Entries::new()),
-        };
+        let decoded = postcard::from_bytes::<Entries>(&value.bytes);
         if let Err(error) = &decoded {
             tracing::error!(bucket = index, %error, "cannot decode stored logins of agents");
         }

@@ -29,5 +29,5 @@ pub use self::shard::{Effect, Environment, Queues};
 pub use self::term::{ShardAddress, Term};
 pub use self::ticket::{
     Agent, Assignment, Caller, CallerStage, Instruction, Miss, Order, Position, QueueName,
-    RingOptions, Role, Strategy, Ticket, TicketId,
+    RingOptions, Role, Strategy, Ticket, TicketId, WaitingDial,
 };

@@ -455,3 +455,25 @@ impl Reporter {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lost_bucket_is_reported_while_its_next_owner_may_be_claiming_it() {
+        let start = Instant::START;
+        let mut reporter = Reporter::default();
+        reporter.set_bucket(7, Some(BucketValue::default()), start);
+        reporter.set_bucket(7, None, start);
+
+        let mut facts_for_new_host = |now| {
+            reporter.on_timeout(now);
+            reporter.restart();
+            reporter.poll_report(now).map(|report| report.facts)
+        };
+        let bucket = Fact::Bucket(7, BucketValue::default());
+        assert_eq!(facts_for_new_host(start), Some(vec![bucket]));
+        assert_eq!(facts_for_new_host(start + BUCKET_MOVE_TIMEOUT), None);
+    }
+}

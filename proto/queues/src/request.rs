@@ -68,6 +68,9 @@ pub enum QueueError {
     /// No host has responded. A change may still take effect.
     #[error("the queues are unavailable while a member fails or is cut off; try again")]
     Unavailable,
+    /// The agent is a registered user that does not exist.
+    #[error("the registrar has no such user")]
+    UnknownUser,
 }
 
 /// The state of a queue.

@@ -159,6 +159,17 @@ pub struct Order {
     pub instruction: Instruction,
 }
 
+/// What a listing shows of a call that waits for a trunk, and so has no dialog yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WaitingDial {
+    /// The URI that it will present.
+    pub from: String,
+    /// Its first target.
+    pub to: String,
+    /// The trunks that it waits for.
+    pub trunks: Vec<String>,
+}
+
 /// What the host orders.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Instruction {

@@ -27,6 +27,7 @@ pub(crate) fn parse_skip(given: Option<&str>) -> Result<usize, HttpError> {
 async fn send(node: &Node, request: Request) -> Result<Status, HttpError> {
     node.queues(request).await.map_err(|error| {
         let status = match error {
+            QueueError::UnknownUser => StatusCode::BAD_REQUEST,
             QueueError::NoQueue => StatusCode::NOT_FOUND,
             QueueError::NotEmpty | QueueError::TooManyAgents | QueueError::DirectoryFull => {
                 StatusCode::CONFLICT

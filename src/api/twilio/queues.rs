@@ -23,7 +23,7 @@ impl AccountRequest<'_> {
         response.map_err(|error| match error {
             QueueError::NoQueue => self.not_found(),
             QueueError::NotEmpty => TwilioError::invalid(NOT_DELETABLE, error.to_string()),
-            QueueError::TooManyAgents | QueueError::DirectoryFull => {
+            QueueError::TooManyAgents | QueueError::DirectoryFull | QueueError::UnknownUser => {
                 TwilioError::invalid(INVALID_PARAMETER, error.to_string())
             }
             QueueError::Unavailable => TwilioError::unavailable(error.to_string()),

@@ -186,6 +186,14 @@ impl RemoteConfig {
         self.queue.as_ref().map(|queue| &queue.listed)
     }
 
+    /// Returns the music of the queue that the node runs by itself.
+    pub fn queue_music(&self) -> Option<&str> {
+        let queue = self.queue.as_ref().filter(|_| self.is_agent())?;
+        queue.responder.arguments["music"]
+            .as_str()
+            .filter(|music| !music.is_empty())
+    }
+
     /// Returns the WebSocket URLs for a `stream` command: those `given` in the command, or else the
     /// configured ones.
     pub fn stream_urls(&self, given: &[String]) -> Result<Vec<BotUrl>, String> {

@@ -104,6 +104,7 @@ fn host_of_the_queues_misses_no_call() {
         (81, "a restarted node has not met the others"),
         (395, "a round trip outlasts the retry interval"),
         (301, "a call that was taken over is not active yet"),
+        (63, "a bucket's owner lacks its value after a partition"),
     ] {
         let violations = run(selection, seed).violations;
         assert!(violations.is_empty(), "{situation}: {violations:?}");

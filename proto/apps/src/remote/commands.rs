@@ -760,7 +760,9 @@ impl OriginateRequest {
             rest.insert(name, serde_json::from_str(value.get()).map_err(describe)?);
         }
 
-        let mut dial: Dial = serde_json::from_value(rest.into()).map_err(describe)?;
+        // An error may list the fields of `dial`, which differ from those of a request.
+        let mut dial: Dial = serde_json::from_value(rest.into())
+            .map_err(|error| describe(error).replace(", `join`,", ", `wait_s`, `state`, `app`,"))?;
         dial.normalize()?;
 
         ensure(dial.join.is_none(), "join: the call has no other leg")?;

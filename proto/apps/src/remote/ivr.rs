@@ -13,7 +13,7 @@ use super::inbox::{Inbox, InboxEntry};
 use super::party::{Counter, Parties, PartyId};
 use super::speech_input::{Progress, SpeechInput};
 use crate::common::{Ms, clear_if_due};
-use crate::media::commands::{LegAudio, RECORDING_MAX_MS};
+use crate::media::commands::{LegAudio, RECORDING_MAX_MS, RINGING};
 use crate::media::ivr::{DigitCollector, Playback, Recording, SilenceLimit, TranscriptionOptions};
 
 const FIRST_DIGIT_TIMEOUT: Ms = 10_000;
@@ -98,6 +98,15 @@ impl Ivr<'_> {
             if music.number != number && length.is_ok() {
                 music.interrupt(self.now);
             }
+        }
+
+        // A caller whose music cannot be played would take the silence for a lost call.
+        let is_filler = |playing: &Playback| playing.number == number && !playing.is_prompt();
+        if length.is_err()
+            && party.playing.as_ref().is_some_and(is_filler)
+            && let Some(entry) = &mut party.queue
+        {
+            entry.music = Some(RINGING.to_owned());
         }
 
         if let Some(playing) = &mut party.playing

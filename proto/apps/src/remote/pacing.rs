@@ -1,6 +1,6 @@
 //! Lets the first party of an originated call wait for a free channel of a trunk (QUEUES.md Q7).
 
-use callring_app::queues::{Assignment, Instruction, Order, Role};
+use callring_app::queues::{Assignment, Instruction, Order, Role, WaitingDial};
 use callring_app::{Command, EndedBy, PeerTable, Reason};
 
 use super::inbox::InboxEntry;
@@ -63,6 +63,18 @@ pub(super) fn start(legs: &mut Legs<'_>, party_id: PartyId, timeout: Ms) {
         let ticket = new_ticket(legs.numbers.next(), role, legs.now);
         party.dial_wait = Some(Box::new(DialWait::new(ticket, timeout)));
     }
+}
+
+/// Describes a party that waits for a trunk.
+pub(super) fn waiting_dial(party: &Party) -> Option<WaitingDial> {
+    let Role::Outbound { trunks, .. } = &party.dial_wait.as_ref()?.ticket.role else {
+        return None;
+    };
+    Some(WaitingDial {
+        from: party.dialing.as_ref()?.from.clone().unwrap_or_default(),
+        to: party.cdr.to.clone(),
+        trunks: trunks.iter().flatten().cloned().collect(),
+    })
 }
 
 /// Applies an order of the host.

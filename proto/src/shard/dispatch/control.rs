@@ -17,8 +17,8 @@ use crate::io::{ControlRequest, ControlResponse, Coverage};
 use crate::shard::common::{GatedOutput, Trigger, key_of_user, position_key};
 use crate::shard::context::NO_REPLY;
 use crate::shard::inspect::{self, Components, Inspector, ScanResult};
-use crate::shard::originate;
 use crate::shard::pending_requests::PendingOp;
+use crate::shard::{originate, queues};
 
 /// Returns whether a signal body is reserved for the cluster's own use, and must not be accepted
 /// from outside. Some prefixes are allowed if `id` is `NO_REPLY`, because other shards of this node
@@ -91,7 +91,7 @@ impl Shard {
             }
             ControlRequest::Ping => ControlResponse::Pong,
             ControlRequest::Queues(request) => {
-                return self.cx.queues.core.request(id, request, now);
+                return queues::on_request(&mut self.cx, id, request, now);
             }
             ControlRequest::OriginateOnce { key, app, order } => {
                 match originate::encode_request(&mut self.cx, app, order) {

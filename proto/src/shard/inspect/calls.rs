@@ -120,7 +120,7 @@ impl Inspector<'_> {
             let age_s = now.since(call.started).as_secs();
             let mut summary = summarise(overview, call.app.name(), age_s, &call.peers);
             summary.flow_lost |= call.sip.first().is_disconnected();
-            summary.app_version = version(&*call.app, call.state.as_ref());
+            add_app_details(&mut summary, &*call.app, call.state.as_ref());
             return Some(summary);
         }
 
@@ -140,17 +140,15 @@ impl Inspector<'_> {
 
         let age_s = u64::from(snapshot.age_ms.saturating_add(since) / 1_000);
         let mut summary = summarise(overview, &snapshot.app, age_s, &snapshot.peers);
-        summary.app_version = self.stored_version(&snapshot);
+        // Only a lingering call, which may outlive its legs, has such details. The others are not
+        // decoded.
+        if snapshot.lingering.is_some()
+            && let Some(app) = self.cx.apps.named(&snapshot.app)
+            && let Ok(state) = app.decode(snapshot.app_version, &snapshot.app_state)
+        {
+            add_app_details(&mut summary, &**app, state.as_ref());
+        }
         Some(summary)
-    }
-
-    fn stored_version(&self, snapshot: &CallSnapshot) -> Option<String> {
-        // Only a lingering call, which may outlive its legs, has an application version. The others
-        // are not decoded.
-        snapshot.lingering.as_ref()?;
-        let app = self.cx.apps.named(&snapshot.app)?;
-        let state = app.decode(snapshot.app_version, &snapshot.app_state).ok()?;
-        version(&**app, state.as_ref())
     }
 
     fn stored_app_state(&self, snapshot: &CallSnapshot) -> Option<String> {
@@ -221,6 +219,18 @@ fn peer_names(peers: &[(LegId, String)]) -> Vec<String> {
     names.dyn_sort();
     names.dedup();
     names
+}
+
+/// Adds what only the application's state shows of a call.
+fn add_app_details(summary: &mut CallSummary, app: &dyn AnyApp, state: &(dyn Any + Send)) {
+    summary.app_version = version(app, state);
+    if summary.state == CallState::Legless
+        && let Some(dial) = app.waiting_dial(state)
+    {
+        summary.from = uri_of(&dial.from);
+        summary.to = uri_of(&dial.to);
+        summary.peers = dial.trunks;
+    }
 }
 
 fn version(app: &dyn AnyApp, state: &(dyn Any + Send)) -> Option<String> {

@@ -6,14 +6,15 @@ mod buckets;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use callring_app::{PeerTable, agent};
+use callring_app::{Callee, PeerTable, agent};
 use callring_base::ids::CallId;
 use callring_base::map::RING_SEGMENTS;
 use callring_base::time::{Duration, Instant};
 use callring_cluster::view::{MemberInfo, Role};
 use callring_cluster::wire::Frame;
 use callring_queues::{
-    CallTickets, Effect, Environment, Message, Order, ShardAddress, Term, TrunkLimits,
+    CallTickets, Effect, Environment, Login, Message, Order, QueueError, Request, ShardAddress,
+    Term, TrunkLimits,
 };
 use callring_sip::method::Method;
 
@@ -80,6 +81,18 @@ pub(crate) fn on_apps(cx: &mut ShardContext, now: Instant) {
     cx.queues
         .core
         .set_listed_agents(cx.apps.listed_agents(), now);
+}
+
+/// Passes the request of an operator or an API client to the host.
+pub(crate) fn on_request(cx: &mut ShardContext, id: u64, request: Request, now: Instant) {
+    // A user that has been removed can still be logged out.
+    if let Request::SetLogin(_, agent, Login::Available | Login::Paused) = &request
+        && Callee::of(&agent.target).is_some_and(|callee| !cx.auth.has_user(callee.user))
+    {
+        let response = ControlResponse::Queues(Err(QueueError::UnknownUser));
+        return cx.outbox.answer(id, response);
+    }
+    cx.queues.core.request(id, request, now);
 }
 
 pub(crate) fn on_frame(cx: &mut ShardContext, from: ShardAddress, body: &[u8], now: Instant) {

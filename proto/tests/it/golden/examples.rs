@@ -456,6 +456,7 @@ fn member_frames(member: MemberId) -> Vec<(&'static str, Frame)> {
         ("logins", Frame::Logins(login_report())),
         ("connection-search", Frame::PeerConnection(search)),
         ("connection-found", Frame::PeerConnection(found)),
+        ("queues", Frame::Queues(Bytes::from(vec![7, 1, 1, 2, 3]))),
     ]
 }
 

@@ -68,11 +68,12 @@ async fn convert(app: &RemoteConfig, client: &WebhookClient, name: &str) -> Resu
     converted.map_err(|error| format!("{}: {error}", display_name(app, name)))
 }
 
-/// Returns the prompts of `hold` and `fallback`, and one that tries `tts_model`. Each has the name
-/// of its setting.
+/// Returns the prompts of `hold`, `queue` and `fallback`, and one that tries `tts_model`. Each has
+/// the name of its setting.
 fn configured(app: &RemoteConfig) -> Vec<(&'static str, String)> {
     let hold = app.settings.hold.iter();
     let mut prompts: Vec<_> = hold.map(|name| ("hold", name.clone())).collect();
+    prompts.extend(app.queue_music().map(|name| ("queue", name.to_owned())));
 
     let fallback = app.settings.fallback.as_deref();
     let commands: Option<Vec<Value>> = fallback.and_then(|json| serde_json::from_str(json).ok());

@@ -333,7 +333,7 @@ impl Authority {
             .uses
             .is_some_and(|uses| token.joined.len() >= uses as usize)
         {
-            return Err("the token is used up; create another with `callring token`".to_owned());
+            return Err("the token is used up; create another on the issuer".to_owned());
         }
 
         // The node has joined with another token, and the request proves that it has the key.

@@ -90,6 +90,12 @@ fn check_built_in(check: &mut Validator, given: &Sourced<Value>, app: &RemoteCon
         let text = "without `url`, an application cannot also have `conference` or `stream`";
         check.error(given, text);
     }
+    // Every other kind of prompt has a scheme.
+    let is_file = |music: &str| !music.is_empty() && !music.contains(':');
+    if app.sounds.is_none() && given.value["music"].as_str().is_some_and(is_file) {
+        let text = "music: a file needs the application's `sounds`, the directory that has it";
+        check.error(given, text);
+    }
     if app.tts_url.is_none()
         && given.value["announce_s"] != 0
         && let Some(key) = first_given(given, &["announce_s", "announcement"])
@@ -104,7 +110,7 @@ pub fn check_targets(
     check: &mut Validator,
     raw: &RawRemote,
     app: &RemoteConfig,
-    check_originate: impl Fn(&[u8]) -> Result<(), BoxError>,
+    check_target: impl Fn(&str) -> Result<(), String>,
 ) {
     let (Some(given), Some(queue)) = (QUEUE.given(raw), &app.queue) else {
         return;
@@ -114,7 +120,7 @@ pub fn check_targets(
     let agents = agents.map(|agent| ("agents", &agent.target));
     let overflow = queue.responder.overflow.iter();
     for (key, target) in agents.chain(overflow.map(|target| ("overflow", target))) {
-        if let Err(reason) = check_target(target, &check_originate) {
+        if let Err(reason) = check_target(target) {
             check.error(given, format!("{key}: {reason}"));
         }
     }

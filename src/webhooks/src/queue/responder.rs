@@ -65,7 +65,7 @@ enum Stage {
 #[derive(Clone, Debug)]
 pub(crate) struct Responder {
     /// The arguments of `enqueue`.
-    pub(super) arguments: Value,
+    pub(crate) arguments: Value,
     pub(super) announcement: Option<Announcement>,
     pub(super) overflow: Vec<String>,
     /// Whether the application has `tts_url`.

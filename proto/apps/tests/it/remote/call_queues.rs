@@ -105,6 +105,20 @@ fn first_of_all_agents_to_answer_gets_the_caller() {
 }
 
 #[test]
+fn unknown_user_can_only_log_out() {
+    let mut centre = Centre::new();
+    for (login, expected) in [
+        (Login::Available, Err(QueueError::UnknownUser)),
+        (Login::Paused, Err(QueueError::UnknownUser)),
+        (Login::LoggedOut, Ok(Status::Changed)),
+    ] {
+        let agent = agent_of("registered:220@example.com").unwrap();
+        let request = Request::SetLogin(queue("support"), agent, login);
+        assert_eq!(centre.request(request), expected);
+    }
+}
+
+#[test]
 fn agent_wraps_up_before_the_next_caller() {
     let mut centre = with_agents(1);
     centre.enqueue("a", 0, json!({"wrap_up_s": 3, "keep": true}));

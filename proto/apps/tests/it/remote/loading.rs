@@ -78,6 +78,15 @@ fn failed_load_fails_the_prompt_and_leaves_the_music() {
 }
 
 #[test]
+fn ringback_tone_replaces_the_music_of_a_queue_that_cannot_be_played() {
+    let commands = json!([{"enqueue": {"name": "support", "music": "missing"}}]);
+    let mut app = AppFixture::up(settings(true), commands);
+    app.pass(1);
+    let steps = app.steps();
+    assert!(steps.ends_with("Play(1, tone:ringing)"), "{steps}");
+}
+
+#[test]
 fn step_names_the_following_prompts_with_their_voice() {
     let mut app = AppFixture::up(settings(true), json!([{"answer": {}}]));
     app.shard.signal("1");

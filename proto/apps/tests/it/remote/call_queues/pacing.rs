@@ -2,7 +2,7 @@
 
 use callring_proto::app::{OriginateError, PeerRules, Signal};
 use callring_proto::base::ids::CallId;
-use callring_proto::io::{ControlRequest, ControlResponse};
+use callring_proto::io::{CallFilter, ControlRequest, ControlResponse};
 use callring_proto::queues::limits::BACKLOG_MAX;
 use callring_proto::shard::originate_once;
 use callring_testkit::{Sent, sealer};
@@ -124,6 +124,38 @@ fn calls_keep_to_the_rate() {
         centre.pass_ms(300);
         assert_eq!(numbers(&answer(&mut centre)), expected);
         centre.pass_ms(800);
+    }
+}
+
+#[test]
+fn waiting_call_is_listed_with_its_numbers_and_its_trunk() {
+    let mut centre = with_channels(1);
+    originate(&mut centre, 0, json!({})).unwrap();
+    let key = originate(&mut centre, 1, json!({"from": "sip:100@example.com"})).unwrap();
+    centre.pass_ms(200);
+    answer(&mut centre);
+
+    // The call is active at first, and then hibernates.
+    for wait_ms in [0, 100_000] {
+        centre.pass_ms(wait_ms);
+        let filter = CallFilter {
+            limit: 10,
+            peer: Some("trunk".to_owned()),
+            from: Some("sip:100@".to_owned()),
+            to: Some(format!("sip:1@{TRUNK}")),
+            ..CallFilter::default()
+        };
+        let mut keys = Vec::new();
+        for node in 0..3 {
+            match centre
+                .world
+                .control(node, ControlRequest::Calls(filter.clone().into()))
+            {
+                ControlResponse::Calls(calls) => keys.extend(calls.iter().map(|call| call.key)),
+                other => panic!("{other:?}"),
+            }
+        }
+        assert_eq!(keys, [key]);
     }
 }
 
