@@ -55,7 +55,7 @@ export interface Events {
   conference_ended: { room: string, conference_id: string }
   queued: { leg: string, queue: string, position: number, size: number, max: number, wait_s: number, expected_wait_s: number | null, average_wait_s: number }
   queue_position: { leg: string, queue: string, position: number, size: number, max: number, wait_s: number, expected_wait_s: number | null, average_wait_s: number }
-  dequeued: { leg: string, queue: string, ms: number, why: 'connected' | 'full' | 'timeout' | 'stopped' | 'joined' | 'left', agent?: string }
+  dequeued: { leg: string, queue: string, ms: number, why: 'connected' | 'full' | 'timeout' | 'stopped' | 'joined' | 'left', agent?: string, taker_call?: string }
   request: { leg: string, method: string, type: string | null, body: string }
   done: { leg: string, command: 'request' | 'transfer', status: number | 'unknown' }
   timer: { name: string }

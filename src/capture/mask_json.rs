@@ -41,13 +41,14 @@ const PROTOCOL_KEYS: &str = "answer app as body call collect dial do dtmf early_
     voice bot coach conference connect_first cut_prompt end_on_exit if_version music muted \
     pass_digits pause_recording resume_recording shared start_on_entry tone ttl_s value \
     conversation detect events greeting greeting_interruptible interruptible message_end \
-    preemptible report_while_speaking speech_s stt_language tts_language voices";
+    preemptible report_while_speaking speech_s stt_language tts_language voices agents enqueue \
+    max_wait_s priority strategy wrap_up_s";
 /// Keys whose string values are protocol keywords or come from the configuration.
 const SAFE_STRING_KEYS: &str = "app end if_version language listen media method on_lost scope \
     type what events greeting_interruptible interruptible report_while_speaking stt_language \
-    tts_language";
+    tts_language strategy";
 /// Keys whose numbers are not personal data, in addition to the `_s` durations.
-const SAFE_NUMBER_KEYS: &str = "channels max media_key media_stream n refuse status timer";
+const SAFE_NUMBER_KEYS: &str = "channels max media_key media_stream n priority refuse status timer";
 
 /// Masks the result of a task that ran `function`. The tasks for remote applications and media
 /// servers return postcard values, which are decoded, masked and encoded again.

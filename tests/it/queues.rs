@@ -102,11 +102,14 @@ impl CallCentre {
                  sales {SALES} sales call,read\n"
             ),
         );
+        let user = |name| format!("{name}:example.com:b1726872c344b6dc8365b774f8fd6412\n");
+        site.write("users", ["201", "202", "900"].map(user).concat());
         let node = site.start(&format!(
             r#"
             sip.listener = [{{ listen = "udp://127.0.0.1:0" }}]
             admin.token_file = "admin"
             api = {{ listen = "127.0.0.1:0", token_file = "api" }}
+            registrar = {{ users = "users", domains = ["example.com"] }}
 
             [app]
             kind = "helpdesk"
@@ -248,6 +251,7 @@ fn command_line_finds_the_queue_and_changes_logins() {
         ("login q 201@example.com --app x", "no application \"x\""),
         ("login q 900@example.com --app helpdesk", "dial_to"),
         ("login support", "needs an agent"),
+        ("pause support 220@example.com", "no such user"),
         ("remove support 201@example.com", "takes no agent"),
     ] {
         let refused = centre.run_as(OPERATOR, &format!("queues {line}"));

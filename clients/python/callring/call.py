@@ -66,6 +66,7 @@ class Call:
     expected_wait_s: int | None
     average_wait_s: int
     agent: str | None = None
+    taker_call: str | None = None
     queued_call: str | None = None
     queued_ms: int | None = None
     cause: str

@@ -156,6 +156,7 @@ FIELDS: dict[str, dict[str, _Values]] = {
         "ms": _NUMBER,
         "why": _one_of("connected", "full", "timeout", "stopped", "joined", "left"),
         "agent": _optional(_TEXT),
+        "taker_call": _optional(_TEXT),
     },
     "request": {"leg": _TEXT, "method": _TEXT, "type": _optional(_TEXT), "body": _TEXT},
     "done": {
