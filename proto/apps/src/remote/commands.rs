@@ -25,7 +25,6 @@ use super::conversation_command::ConversationCommand;
 use super::detect_argument::Detect;
 use super::display_name::display_name;
 use super::enqueue_command::{Enqueue, QUEUE_PREFIX, check_queue_name};
-use super::pacing::WAIT_MAX;
 use super::settings::TargetAuthor;
 use super::shared::SharedCommand;
 use crate::common::{Headers, Ms, is_among};
@@ -728,6 +727,9 @@ impl AppResponse {
         }
     }
 }
+
+/// How long a call waits for its trunk unless its request has `wait_s`, and the limit of that.
+const WAIT_MAX: Ms = 86_400_000;
 
 /// A request to originate a call: its first `dial` and its initial state.
 #[derive(Debug)]

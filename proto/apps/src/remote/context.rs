@@ -43,8 +43,8 @@ use super::task_payloads::{
 };
 use super::uploads::Uploads;
 use super::{
-    conference, pacing, prompt_loads, queue, queue_taker, redial, replacement, streams,
-    transcriptions,
+    conference, pacing, prompt_loads, queue, queue_order, queue_taker, redial, replacement,
+    streams, transcriptions,
 };
 use crate::common::{Ms, clear_if_due, ms, unavailable};
 use crate::media::commands::{
@@ -412,7 +412,7 @@ impl EventContext<'_> {
         if body == Signal::HANG_UP {
             self.state.lifecycle.is_closed = true;
         } else if let Some(order) = read_order(body) {
-            queue::on_order(&mut self.setup(), order);
+            queue_order::on_order(&mut self.setup(), order);
         } else if let Ok(event) = serde_json::from_slice::<MediaEvent>(body) {
             self.on_media_event(&event);
         } else if let Ok(signal) = serde_json::from_slice::<StreamSignal>(body) {

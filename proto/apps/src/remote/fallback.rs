@@ -20,8 +20,8 @@ const QUESTION_TIMEOUT_MAX: Ms = 120_000;
 /// A recording that only its length ends counts as a message up to this length.
 const MESSAGE_LENGTH_MAX: Ms = 600_000;
 
-/// Returns whether the party is bridged or about to be, waits in a queue, or has a two-way stream to
-/// a bot or a room.
+/// Returns whether the party is bridged or about to be, waits in a queue, or has a two-way stream
+/// to a bot or a room.
 pub(super) fn is_in_conversation(parties: &Parties, party_id: PartyId) -> bool {
     let party = &parties[party_id];
     parties.is_paired(party_id) || party.queue_wait().is_some() || party.two_way_stream().is_some()

@@ -7,6 +7,8 @@
 //! An operation mostly records what is wanted in the [`Party`], and `reconcile_sdp` and
 //! `reconcile_requests` send the messages afterwards.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use callring_app::inactivity::MediaEndpoint;
 use callring_app::{
@@ -409,7 +411,7 @@ impl<'a> Legs<'a> {
             return;
         }
 
-        super::queue::on_party_ending(self, party_id, cause);
+        self.end_waits(party_id, cause);
         self.cancel_forks(party_id, &HangupOptions::default());
         self.on_referral_failed(party_id, cause);
         self.ivr().end_recordings(party_id, "left", |_| true);
@@ -788,5 +790,12 @@ impl<'a> Legs<'a> {
         if are_both_ready && self.parties[party_id].sdp.is_stale {
             self.reoffer_without_engine(party_id, self.offer_without_engine(party_id));
         }
+    }
+
+    /// Adds a party's wait in a queue or for a trunk, which has ended, to the CDRs.
+    pub(super) fn record_wait(&mut self, party_id: PartyId, waited: Ms) {
+        self.cdr.add_wait(&self.parties[party_id].cdr, waited);
+        let command = Command::AddWait(Duration::from_millis(waited));
+        self.call.push_command(command);
     }
 }

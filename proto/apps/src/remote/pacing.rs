@@ -6,13 +6,9 @@ use callring_app::{Command, EndedBy, PeerTable, Reason};
 use super::inbox::InboxEntry;
 use super::legs::Legs;
 use super::party::{FAILED, Party, PartyId};
-use super::queue::record_wait;
 use super::queue_ticket::{DialWait, new_ticket};
 use crate::common::{Ms, clear_if_due, peer_table};
 use crate::routing::Router;
-
-/// How long a call waits unless its request has `wait_s`. It is also the most that it may have.
-pub(super) const WAIT_MAX: Ms = 86_400_000;
 
 /// Returns the peer of a target, if that has a limit.
 fn trunk_of<'a>(target: &str, router: &'a dyn Router, peers: &PeerTable) -> Option<&'a str> {
@@ -115,7 +111,7 @@ pub(super) fn on_order(legs: &mut Legs<'_>, order: Order) {
 }
 
 fn on_granted(legs: &mut Legs<'_>, party_id: PartyId, waited: Ms) {
-    record_wait(legs, party_id, waited);
+    legs.record_wait(party_id, waited);
     let seconds = waited as f64 / 1_000.0;
     let text = format!("got a channel of its trunk after {seconds:.1} s");
     legs.call.push_command(Command::Note(text));
@@ -128,8 +124,8 @@ fn on_granted(legs: &mut Legs<'_>, party_id: PartyId, waited: Ms) {
     }
 }
 
-/// Returns whether the party's next INVITE, to this peer, uses the channel that it was granted. That
-/// includes one that replaces an INVITE which a failed member has sent.
+/// Returns whether the party's next INVITE, to this peer, uses the channel that it was granted.
+/// That includes one that replaces an INVITE which a failed member has sent.
 pub(super) fn use_grant(party: &mut Party, peer: Option<&str>) -> bool {
     let Some(wait) = &mut party.dial_wait else {
         return false;
@@ -174,6 +170,6 @@ pub(super) fn on_party_ending(legs: &mut Legs<'_>, party_id: PartyId) {
         && waits_for_trunk
     {
         let waited = legs.now.saturating_sub(wait.ticket.issued_ms);
-        record_wait(legs, party_id, waited);
+        legs.record_wait(party_id, waited);
     }
 }

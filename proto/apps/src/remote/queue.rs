@@ -1,28 +1,21 @@
-//! A caller's way through a queue: its entry, its position, the agents that ring for it, and its
-//! exit (QUEUES.md Q1).
+//! A caller's way through a queue: its entry, the agents that ring for it, and its exit (QUEUES.md
+//! Q1).
 //!
 //! The host only proposes. The call accepts one assignment at a time, and dials each agent as a
 //! party that the application does not see until it has answered.
 
-use std::time::Duration;
-
-use callring_app::queues::{
-    Assignment, Caller, CallerStage, Instruction, Miss, Order, Position, QueueName, Role, Strategy,
-};
+use callring_app::queues::{Caller, CallerStage, Miss, QueueName, Role, Strategy};
 use callring_app::{Command, HangupOptions};
 
-use super::arguments::{Name, Seconds, StringList, is_uri};
-use super::commands::{Activity, Dial};
-use super::enqueue_command::Enqueue;
+use super::commands::Activity;
+use super::enqueue_command::{Enqueue, QUEUE_PREFIX};
 use super::events::AppEvent;
 use super::inbox::InboxEntry;
 use super::legs::Legs;
+use super::pacing;
 use super::party::{FAILED, LOST, Party, PartyId};
-use super::queue_ticket::{QueueAttempt, QueueEntry, TakenCaller, new_ticket};
-use super::setup::LegSetup;
+use super::queue_ticket::{DialWait, QueueEntry, new_ticket};
 use super::stream_end_cause::StreamEnd;
-use super::{pacing, queue_taker};
-use crate::common::Ms;
 
 /// Executes an `enqueue` command. If the party waits in that queue, only its options change.
 pub(super) fn enter(legs: &mut Legs<'_>, party_id: PartyId, command: Enqueue) {
@@ -76,11 +69,30 @@ pub(super) fn enter(legs: &mut Legs<'_>, party_id: PartyId, command: Enqueue) {
     }));
 }
 
-/// Adds a wait that has ended to the CDRs.
-pub(super) fn record_wait(legs: &mut Legs<'_>, party_id: PartyId, waited: Ms) {
-    legs.cdr.add_wait(&legs.parties[party_id].cdr, waited);
-    let command = Command::AddWait(Duration::from_millis(waited));
-    legs.call.push_command(command);
+/// Makes a party wait for a caller, if its target is a queue.
+pub(super) fn start_taker(legs: &mut Legs<'_>, party_id: PartyId, note: Option<String>) {
+    let party = &mut legs.parties[party_id];
+    let Some(dialing) = &mut party.dialing else {
+        return;
+    };
+    let is_queue = |target: &mut String| target.starts_with(QUEUE_PREFIX);
+    let Some(target) = dialing.untried.pop_if(is_queue) else {
+        return;
+    };
+
+    let queue = QueueName {
+        app: legs.settings.name.to_owned(),
+        name: target[QUEUE_PREFIX.len()..].to_owned(),
+    };
+    let ticket = new_ticket(legs.numbers.next(), Role::Taker { queue, note }, legs.now);
+    party.dial_wait = Some(Box::new(DialWait::new(ticket, dialing.ring_ms)));
+    party.cdr.to = target;
+
+    // Its partner gets ringback meanwhile, as from a phone that rings.
+    party.has_rung = true;
+    if legs.parties.partner_of(party_id).is_some() {
+        legs.ring();
+    }
 }
 
 /// Returns the parties that have been dialled for a caller.
@@ -109,7 +121,7 @@ fn drop_attempts(legs: &mut Legs<'_>, caller: PartyId, options: &HangupOptions) 
 }
 
 /// Removes the events with a party's position that have not been delivered.
-fn withdraw_positions(legs: &mut Legs<'_>, party_id: PartyId) {
+pub(super) fn withdraw_positions(legs: &mut Legs<'_>, party_id: PartyId) {
     let party = Some(legs.parties[party_id].number);
     legs.events.inbox.withdraw_if(|entry| {
         matches!(entry, InboxEntry::Event(event) if event.party == party && event.kind() == "queue_position")
@@ -142,7 +154,7 @@ fn report_exit(
     };
     legs.queue_event(party_id, &event);
 
-    record_wait(legs, party_id, ms);
+    legs.record_wait(party_id, ms);
     let seconds = ms as f64 / 1_000.0;
     let text = format!("left the queue {queue:?} after {seconds:.1} s: {reason}");
     legs.call.push_command(Command::Note(text));
@@ -167,71 +179,8 @@ pub(super) fn stop(legs: &mut Legs<'_>, party_id: PartyId) {
     }
 }
 
-/// Applies an order of the host.
-pub(super) fn on_order(setup: &mut LegSetup<'_>, order: Order) {
-    let legs = &mut setup.legs;
-    let holds_ticket = |party: &Party| {
-        let entry = party.queue_wait();
-        entry.is_some_and(|entry| entry.ticket.number == order.number)
-    };
-    let Some(party_id) = legs.parties.find(holds_ticket) else {
-        return pacing::on_order(legs, order);
-    };
-    let entry = legs.parties[party_id].queue.as_mut();
-    let entry = entry.expect("the party holds the ticket");
-
-    match order.instruction {
-        Instruction::Place(place, position) => {
-            entry.ticket.place.get_or_insert(place);
-            if let Some(position) = position {
-                on_position(legs, party_id, position);
-            }
-        }
-        Instruction::Refuse if entry.ticket.place.is_none() => leave(legs, party_id, "full"),
-        Instruction::Assign(revision, assignment) if revision == entry.ticket.revision => {
-            accept(setup, party_id, assignment);
-        }
-        Instruction::Refuse | Instruction::Assign(..) => {}
-    }
-}
-
-fn on_position(legs: &mut Legs<'_>, party_id: PartyId, mut position: Position) {
-    let Some(entry) = &mut legs.parties[party_id].queue else {
-        return;
-    };
-    let before = entry.position;
-    // A new host has no estimate yet.
-    position.interval_ms = position
-        .interval_ms
-        .or(before.and_then(|before| before.interval_ms));
-    entry.position = Some(position);
-    if before.is_some_and(|before| before.position == position.position) {
-        return;
-    }
-
-    withdraw_positions(legs, party_id);
-    let party = &legs.parties[party_id];
-    let standing = party
-        .queue
-        .as_ref()
-        .and_then(|entry| entry.standing(legs.now));
-    let standing = standing.expect("the entry has a position");
-    let event = match before {
-        Some(_) => AppEvent::QueuePosition(standing),
-        None => {
-            let text = format!(
-                "entered the queue {:?} as number {}",
-                standing.queue, position.position
-            );
-            legs.call.push_command(Command::Note(text));
-            AppEvent::Queued(standing)
-        }
-    };
-    party.queue_event(&mut legs.events.inbox, &event);
-}
-
 /// Returns `agent`, or the first of `agent2`, `agent3` and so on that no visible party has.
-fn agent_name(legs: &Legs<'_>) -> String {
+pub(super) fn agent_name(legs: &Legs<'_>) -> String {
     let mut names = (1..).map(|count| match count {
         1 => "agent".to_owned(),
         _ => format!("agent{count}"),
@@ -241,66 +190,6 @@ fn agent_name(legs: &Legs<'_>) -> String {
         party_id.is_none_or(|party_id| !legs.parties[party_id].is_live())
     };
     names.find(is_free).expect("the names do not run out")
-}
-
-/// Dials a party for a caller. The application does not see it yet.
-fn dial_for(setup: &mut LegSetup<'_>, attempt: QueueAttempt, mut dial: Dial) -> PartyId {
-    dial.name = Some(Name(agent_name(&setup.legs)));
-    let party_id = setup.dial(dial);
-    let party = &mut setup.legs.parties[party_id];
-    party.is_superseded = true;
-    party.queue_attempt = Some(attempt);
-    party_id
-}
-
-fn accept(setup: &mut LegSetup<'_>, party_id: PartyId, assignment: Assignment) {
-    let now = setup.legs.now;
-    let party = &mut setup.legs.parties[party_id];
-    let number = party.number;
-    // The agent of a party that we have dialled sees that party's number.
-    let from = Some(party.cdr.to.clone())
-        .filter(|to| !party.cdr.incoming && to.starts_with("sip") && is_uri(to));
-    let entry = party.queue.as_mut().expect("the party holds the ticket");
-    let waited = entry.waited(now);
-    let caller = entry.revise();
-    caller.misses.clear();
-
-    match assignment {
-        Assignment::Agents(agents) => {
-            caller.stage.add_ringing(&agents);
-            let ring_s = Some(Seconds(caller.ring.ring_ms));
-            for agent in agents {
-                let dial = Dial {
-                    to: StringList(vec![agent.target.clone()]),
-                    from: from.clone(),
-                    ring_s,
-                    ..Dial::default()
-                };
-                let attempt = QueueAttempt {
-                    caller: number,
-                    agent: Some(agent),
-                };
-                dial_for(setup, attempt, dial);
-            }
-        }
-        Assignment::Taker(taker, note) => {
-            caller.stage = CallerStage::Connecting(taker);
-            entry.note = note;
-            let caller = TakenCaller {
-                call: setup.legs.call.id(),
-                waited_ms: waited,
-                leg: (setup.legs.is_twiml).then(|| setup.legs.parties[party_id].name().to_owned()),
-            };
-            let (dial, target) = queue_taker::dial(taker, caller);
-            let attempt = QueueAttempt {
-                caller: number,
-                agent: None,
-            };
-            let dialled = dial_for(setup, attempt, dial);
-            setup.legs.parties[dialled].internal_target = Some(target);
-        }
-        Assignment::Trunk(_) => {}
-    }
 }
 
 /// Handles the answer of a party. If a queue has dialled it, returns the caller to join it to.
@@ -351,66 +240,6 @@ fn miss_of(party: &Party) -> Miss {
         Miss::Unanswered
     } else {
         Miss::Unreachable
-    }
-}
-
-/// Handles the end of a party, before its partners are hung up.
-pub(super) fn on_party_ending(legs: &mut Legs<'_>, party_id: PartyId, cause: &str) {
-    pacing::on_party_ending(legs, party_id);
-
-    // The two legs of a connection that awaits its `join` end together, like bridged ones.
-    let entry = legs.parties[party_id].queue.as_ref();
-    let awaits_join = entry.is_some_and(|entry| entry.is_connected() && entry.note.is_some());
-    let takers = if awaits_join {
-        attempts(legs, party_id)
-    } else {
-        Vec::new()
-    };
-    leave(legs, party_id, "left");
-    for taker in takers {
-        legs.hang_up(taker);
-    }
-
-    let party = &mut legs.parties[party_id];
-    let miss = (cause == FAILED).then(|| miss_of(party));
-    let is_dialing = party.is_dialing();
-    let Some(attempt) = party.queue_attempt.take() else {
-        return;
-    };
-    let Some(caller_id) = legs.parties.by_number(attempt.caller) else {
-        return;
-    };
-    let is_bridged = legs.parties.bridged_to(caller_id) == Some(party_id);
-    let Some(entry) = &mut legs.parties[caller_id].queue else {
-        return;
-    };
-    let identity = attempt.agent.map(|agent| agent.identity);
-
-    if is_dialing {
-        entry.note = None;
-        let caller = entry.revise();
-        let mut ringing = caller.stage.agents().to_vec();
-        ringing.retain(|other| Some(other) != identity.as_ref());
-        caller.stage = match ringing.is_empty() {
-            true => CallerStage::Waiting,
-            false => CallerStage::Ringing(ringing),
-        };
-        caller.misses.extend(identity.zip(miss));
-    } else if let Some(identity) = identity.filter(|_| cause == LOST && is_bridged) {
-        entry.ticket.issued_ms = legs.now;
-        entry.position = None;
-        entry.is_overdue = false;
-        let caller = entry.revise();
-        caller.has_returned = true;
-        caller.stage = CallerStage::Waiting;
-        caller.misses = vec![(identity, Miss::Unreachable)];
-        legs.parties.unjoin(party_id);
-    } else {
-        let ends_caller = entry.note.is_some() && !entry.is_kept;
-        legs.parties[caller_id].queue = None;
-        if ends_caller {
-            legs.hang_up(caller_id);
-        }
     }
 }
 
@@ -469,5 +298,67 @@ pub(super) fn reconcile(legs: &mut Legs<'_>) {
         let number = legs.parties[party_id].number;
         legs.events.inbox.withdraw(&InboxEntry::PartyEnded(number));
         legs.parties.remove(number, legs.now);
+    }
+}
+
+impl Legs<'_> {
+    /// Handles the end of a party, before its partners are hung up.
+    pub(super) fn end_waits(&mut self, party_id: PartyId, cause: &str) {
+        pacing::on_party_ending(self, party_id);
+
+        // The two legs of a connection that awaits its `join` end together, like bridged ones.
+        let entry = self.parties[party_id].queue.as_ref();
+        let awaits_join = entry.is_some_and(|entry| entry.is_connected() && entry.note.is_some());
+        let takers = if awaits_join {
+            attempts(self, party_id)
+        } else {
+            Vec::new()
+        };
+        leave(self, party_id, "left");
+        for taker in takers {
+            self.hang_up(taker);
+        }
+
+        let party = &mut self.parties[party_id];
+        let miss = (cause == FAILED).then(|| miss_of(party));
+        let is_dialing = party.is_dialing();
+        let Some(attempt) = party.queue_attempt.take() else {
+            return;
+        };
+        let Some(caller_id) = self.parties.by_number(attempt.caller) else {
+            return;
+        };
+        let is_bridged = self.parties.bridged_to(caller_id) == Some(party_id);
+        let Some(entry) = &mut self.parties[caller_id].queue else {
+            return;
+        };
+        let identity = attempt.agent.map(|agent| agent.identity);
+
+        if is_dialing {
+            entry.note = None;
+            let caller = entry.revise();
+            let mut ringing = caller.stage.agents().to_vec();
+            ringing.retain(|other| Some(other) != identity.as_ref());
+            caller.stage = match ringing.is_empty() {
+                true => CallerStage::Waiting,
+                false => CallerStage::Ringing(ringing),
+            };
+            caller.misses.extend(identity.zip(miss));
+        } else if let Some(identity) = identity.filter(|_| cause == LOST && is_bridged) {
+            entry.ticket.issued_ms = self.now;
+            entry.position = None;
+            entry.is_overdue = false;
+            let caller = entry.revise();
+            caller.has_returned = true;
+            caller.stage = CallerStage::Waiting;
+            caller.misses = vec![(identity, Miss::Unreachable)];
+            self.parties.unjoin(party_id);
+        } else {
+            let ends_caller = entry.note.is_some() && !entry.is_kept;
+            self.parties[caller_id].queue = None;
+            if ends_caller {
+                self.hang_up(caller_id);
+            }
+        }
     }
 }

@@ -5,16 +5,14 @@
 //! for the taker. Each call accepts only one such connection for a ticket.
 
 use callring_app::internal_dialog::uri_for;
-use callring_app::queues::{QueueName, Role, TicketId};
+use callring_app::queues::{Role, TicketId};
 use callring_app::{Message, Reply, RequestId};
 use serde::{Deserialize, Serialize};
 
 use super::arguments::StringList;
 use super::commands::Dial;
-use super::enqueue_command::QUEUE_PREFIX;
-use super::legs::Legs;
 use super::party::{Party, PartyId};
-use super::queue_ticket::{DialWait, TakenCaller, new_ticket};
+use super::queue_ticket::TakenCaller;
 use super::replacement;
 use super::setup::LegSetup;
 use crate::common::Headers;
@@ -31,32 +29,6 @@ struct Connection {
     /// The number of the taker's ticket.
     ticket: u32,
     caller: TakenCaller,
-}
-
-/// Makes a party wait for a caller, if its target is a queue.
-pub(super) fn start(legs: &mut Legs<'_>, party_id: PartyId, note: Option<String>) {
-    let party = &mut legs.parties[party_id];
-    let Some(dialing) = &mut party.dialing else {
-        return;
-    };
-    let is_queue = |target: &mut String| target.starts_with(QUEUE_PREFIX);
-    let Some(target) = dialing.untried.pop_if(is_queue) else {
-        return;
-    };
-
-    let queue = QueueName {
-        app: legs.settings.name.to_owned(),
-        name: target[QUEUE_PREFIX.len()..].to_owned(),
-    };
-    let ticket = new_ticket(legs.numbers.next(), Role::Taker { queue, note }, legs.now);
-    party.dial_wait = Some(Box::new(DialWait::new(ticket, dialing.ring_ms)));
-    party.cdr.to = target;
-
-    // Its partner gets ringback meanwhile, as from a phone that rings.
-    party.has_rung = true;
-    if legs.parties.partner_of(party_id).is_some() {
-        legs.ring();
-    }
 }
 
 /// Returns the command and the target with which the call of `caller` dials a taker.

@@ -5,13 +5,7 @@ use callring_base::ids::CallId;
 use serde::{Deserialize, Serialize};
 
 use super::events::{PartyNumber, QueueStanding};
-use super::party::Party;
-use super::state::State;
 use crate::common::{Ms, is_default};
-
-/// A new owner raises each revision by this, which exceeds all changes that the previous owner may
-/// have made without committing them.
-const REVISIONS_PER_OWNER: u64 = 1 << 20;
 
 /// A party's place in a queue. It lasts until the end of the conversation with its agent.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -133,54 +127,5 @@ pub(super) const fn new_ticket(number: u32, role: Role, now: Ms) -> Ticket {
         issued_ms: now,
         place: None,
         role,
-    }
-}
-
-impl Party {
-    /// Returns its place in a queue, unless it has been connected.
-    pub(super) fn queue_wait(&self) -> Option<&QueueEntry> {
-        self.queue.as_deref().filter(|entry| !entry.is_connected())
-    }
-
-    /// Returns whether its dialling waits for a caller or for a trunk.
-    pub(super) fn is_dial_waiting(&self) -> bool {
-        self.dial_wait
-            .as_ref()
-            .is_some_and(|wait| wait.until.is_some())
-    }
-
-    pub(super) fn waits_for_trunk(&self) -> bool {
-        let role = self.dial_wait.as_ref().map(|wait| &wait.ticket.role);
-        matches!(role, Some(Role::Outbound { granted: None, .. }))
-    }
-}
-
-impl State {
-    /// Returns the tickets that the host must know.
-    pub(super) fn tickets(&self) -> Vec<Ticket> {
-        let mut tickets = Vec::new();
-        for party in self.parties.iter() {
-            // A party that is being dialled enters its queue when it answers.
-            let entry = party.queue.as_ref().filter(|_| !party.is_dialing());
-            let wait = party.dial_wait.as_ref().filter(|wait| !wait.is_dialled);
-            tickets.extend(entry.map(|entry| entry.ticket.clone()));
-            tickets.extend(wait.map(|wait| wait.ticket.clone()));
-        }
-        tickets
-    }
-
-    /// Invalidates the assignments that were made for the call's previous owner.
-    pub(super) fn revise_tickets(&mut self) {
-        for party in self.parties.iter_mut() {
-            let entry = party.queue.as_mut().map(|entry| &mut entry.ticket);
-            let wait = party.dial_wait.as_mut().map(|wait| &mut wait.ticket);
-            for ticket in entry.into_iter().chain(wait) {
-                ticket.revision += REVISIONS_PER_OWNER;
-            }
-        }
-    }
-
-    pub(super) fn waits_for_trunk(&self) -> bool {
-        self.parties.iter().any(Party::waits_for_trunk)
     }
 }

@@ -28,7 +28,7 @@ use super::events::{AppEvent, LegCdr, truncate};
 use super::legs::Legs;
 use super::party::{FAILED, Party, PartyId, PartyStage};
 use super::redial::NextTarget;
-use super::{commands, machine_detection, pacing, queue, queue_taker, redial, routed};
+use super::{commands, machine_detection, pacing, queue, redial, routed};
 use crate::common::{Ms, check_limits, header_uri, uri_of};
 use crate::media::commands::LineId;
 use crate::media::line_session::LineSession;
@@ -219,7 +219,7 @@ impl LegSetup<'_> {
         } else if has_join && partner.is_none() {
             self.legs.hang_up(party_id); // The party to join has left.
         }
-        queue_taker::start(&mut self.legs, party_id, queue_note);
+        queue::start_taker(&mut self.legs, party_id, queue_note);
         party_id
     }
 

@@ -239,8 +239,8 @@ impl<HeldOutput> ConnectivityMut<'_, HeldOutput> {
         }
     }
 
-    /// Pings one shard of a member, so that a path through a witness is found if the direct link has
-    /// failed.
+    /// Pings one shard of a member, so that a path through a witness is found if the direct link
+    /// has failed.
     pub fn ping_shard(&mut self, member: MemberId, shard: u16, now: Instant) {
         // The low bits of a position select the shard.
         let key = CallId {
