@@ -76,17 +76,19 @@ async def call_in(customer, is_over):
 async def campaign(site, size, kills):
     app, api = await start(site)
     carrier = await Carrier().listen((HERE, 5080))
-    is_over, customers = asyncio.Event(), []
-    for port in 6000, 6001:
-        customer = await Agent("customer", doors=lambda: [VIRTUAL]).listen((HERE, port))
-        customers.append(beside(call_in(customer, is_over)))
 
     async def request(number):
         return await asyncio.to_thread(api.start_call, f"sip:{number}@{HERE}:5080")
 
     # No call ends yet, so all but the first must wait.
     keys = [await request(number) for number in range(size * 3 // 4)]
-    await until("the channels are in use", lambda: len(carrier.up) >= PACED_CHANNELS - 2)
+    await until("the channels are in use", lambda: len(carrier.up) == PACED_CHANNELS)
+
+    is_over, customers = asyncio.Event(), []
+    for port in 6000, 6001:
+        customer = await Agent("customer", doors=lambda: [VIRTUAL]).listen((HERE, port))
+        customers.append(beside(call_in(customer, is_over)))
+
     cancelled = await request(size)
     for key in keys[-1], cancelled:
         assert (await asyncio.to_thread(api.get_call, key))["status"] == "queued"
