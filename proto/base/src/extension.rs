@@ -147,7 +147,9 @@ pub fn with_prefix<T: Serialize + ?Sized>(prefix: impl Into<Vec<u8>>, value: &T)
 /// # Panics
 /// If `value` has no postcard encoding, as for a sequence of unknown length.
 pub fn append<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) {
-    postcard::to_extend(value, out).expect("writing to a Vec cannot fail");
+    // `to_extend` would pass each single byte through an iterator.
+    *out = postcard::serialize_with_flavor(value, std::mem::take(out))
+        .expect("writing to a Vec cannot fail");
 }
 
 /// The bytes after a frozen layout: optional sections in a fixed order, and then [`Extensions`].

@@ -290,6 +290,12 @@ impl Reporter {
         self.watch_version > 0
     }
 
+    /// Returns whether it has never had a fact, and no host asks for any.
+    #[inline]
+    pub(crate) const fn is_unused(&self) -> bool {
+        self.log.end == 0 && self.watch_version == 0
+    }
+
     /// Returns whether the host waits for [`Self::set_complete`].
     #[must_use]
     pub const fn is_incomplete(&self) -> bool {

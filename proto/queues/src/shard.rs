@@ -212,6 +212,18 @@ impl Queues {
         }
     }
 
+    /// Returns true only if there is neither a deadline nor an effect. It is cheap, for the
+    /// clusters that use no queue.
+    #[inline]
+    #[must_use]
+    pub fn is_unused(&self) -> bool {
+        self.reporter.is_unused()
+            && self.host.is_none()
+            && self.retry_at.is_none()
+            && self.outbox.effects.is_empty()
+            && self.outbox.messages.is_empty()
+    }
+
     /// Returns when [`Self::on_timeout`] must be called next.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Instant> {

@@ -105,6 +105,7 @@ fn host_of_the_queues_misses_no_call() {
         (395, "a round trip outlasts the retry interval"),
         (301, "a call that was taken over is not active yet"),
         (63, "a bucket's owner lacks its value after a partition"),
+        (967, "an agent logs in during a call whose owner then fails"),
     ] {
         let violations = run(selection, seed).violations;
         assert!(violations.is_empty(), "{situation}: {violations:?}");

@@ -102,6 +102,10 @@ impl CallsHandler<'_> {
             runner.continue_after_takeover(&pending, has_ended, now);
             runner.flow_repair().detect_lost_flows(now);
         }
+        // The record does not name an agent that has logged in since the call's last change.
+        if self.cx.queues.core.reporter.watches_agents() {
+            self.search_for_agents(key, now);
+        }
         self.drive(key, Trigger::Input, now);
     }
 

@@ -47,6 +47,9 @@ pub(crate) struct Settling {
 
 impl QueueState {
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        if self.core.is_unused() && self.continue_at.is_none() && self.refresh_at.is_none() {
+            return None;
+        }
         super::earliest([self.core.next_deadline(), self.continue_at, self.refresh_at])
     }
 }

@@ -244,6 +244,9 @@ pub(crate) fn poll(calls: &mut CallsHandler<'_>, now: Instant) -> bool {
     if !cx.queues.uncommitted.is_empty() {
         publish_committed(cx, now);
     }
+    if cx.queues.core.is_unused() {
+        return false;
+    }
     if cx.queues.core.reporter.is_watched() {
         let peers = &cx.peers;
         let reporter = &mut cx.queues.core.reporter;
