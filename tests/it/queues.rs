@@ -251,7 +251,7 @@ fn command_line_finds_the_queue_and_changes_logins() {
         ("login q 201@example.com --app x", "no application \"x\""),
         ("login q 900@example.com --app helpdesk", "dial_to"),
         ("login support", "needs an agent"),
-        ("pause support 220@example.com", "no such user"),
+        ("pause q 220@example.com --app sales", "no such user"),
         ("remove support 201@example.com", "takes no agent"),
     ] {
         let refused = centre.run_as(OPERATOR, &format!("queues {line}"));
