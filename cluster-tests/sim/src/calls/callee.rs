@@ -107,7 +107,14 @@ impl Callee {
     pub(super) fn on_timer(&mut self, cx: &mut UaContext<'_>) {
         while let Some((_, action)) = self.schedule.pop_if(|(at, _)| *at <= cx.now) {
             match action {
-                CalleeAction::Ring => self.ua.respond(180, &Content::default(), cx),
+                CalleeAction::Ring => {
+                    self.ua.respond(180, &Content::default(), cx);
+                    // RFC 3261 13.3.1.1: the 180 may be lost, so it is repeated every minute.
+                    if self.schedule.is_empty() {
+                        self.schedule
+                            .push((cx.now + Duration::from_mins(1), action));
+                    }
+                }
                 CalleeAction::Answer => self.ua.respond(200, &Content::sdp(Some(SDP.into())), cx),
                 CalleeAction::Decline => self.reject(486, cx),
                 // RFC 3261 15: no BYE before the ACK.
