@@ -100,11 +100,16 @@ pub(super) fn one_per_epoch(emission: &Emission<'_>, history: &CallHistory) -> O
 /// A call that never had a replica is forgotten in the step that emits its last response.
 pub(super) fn only_owner_emits(emission: &Emission<'_>, history: &CallHistory) -> Option<String> {
     let event = emission.event()?;
-    // The BYE to a server that has returned can be repeated after the call has been purged.
-    let is_repeated = matches!(event, VisibleEvent::Request { ends: true, .. })
+    // An owner's BYE to a server that has returned, and its CANCEL of a leg that rings late, can be
+    // repeated after the call has been purged.
+    let is_repeated = emission.message.is_request()
         && history
             .leg(emission)
-            .is_some_and(|leg| leg.requests.values().any(|request| request.bye));
+            .is_some_and(|leg| match emission.message.method() {
+                Method::Bye => leg.requests.values().any(|request| request.bye),
+                Method::Cancel => leg.cancelled.is_some(),
+                _ => false,
+            });
     (emission.owner().is_none() && emission.fresh && !history.degraded && !is_repeated)
         .then(|| format!("{event:?} was sent by a member that does not own the call"))
 }
