@@ -72,6 +72,9 @@ tar -C "$root" --exclude=./DEBIAN --owner=0 --group=0 -czf "$out/callring-$versi
 say "$out/callring-$version-$machine.tar.gz"
 
 if command -v dpkg-deb >/dev/null; then
+    # postinst installs the configuration. As a conffile, it would stop an upgrade with a question.
+    mkdir "$root/usr/share/callring"
+    mv "$root/etc/callring/callring.toml" "$root/usr/share/callring/callring.toml"
     size=$(du -ks --exclude=DEBIAN "$root" | cut -f 1)
     sed "s/@VERSION@/$version/; s/@MACHINE@/$machine/; s/@SIZE@/$size/" deploy/debian/control >"$root/DEBIAN/control"
     install -m 644 deploy/debian/conffiles "$root/DEBIAN/conffiles"

@@ -51,8 +51,11 @@ for _ in $(seq 100); do
     sleep 0.1
 done
 inside callring status --admin http://127.0.0.1:18060
-say "an upgrade keeps the configuration"
-inside apt-get install -y -qq --reinstall /callring.deb >/dev/null
+say "an upgrade keeps the configuration, and asks nothing if the package's own has changed"
+dpkg-deb --raw-extract "$deb" "$fresh/next"
+find "$fresh/next" -name callring.toml -exec sed -i '1i ## The next release.' {} +
+dpkg-deb -Znone --build "$fresh/next" "$fresh/next.deb" >/dev/null
+inside apt-get install -y -qq --reinstall /next.deb >/dev/null </dev/null
 grep -q 127.0.0.1:15060 "$fresh/etc/callring/callring.toml"
 kill "$node"
 wait "$node"
