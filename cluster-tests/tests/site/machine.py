@@ -95,6 +95,8 @@ class Machine:
             shutil.copyfile(source, self.files / path)
             (self.files / path).chmod(0o755 if path.startswith("bin/") else 0o644)
         (self.files / "bin/callring").touch()
+        # The production guide appends to this file, so it must not be a link to the host's.
+        (self.files / "etc/nftables.conf").write_text("flush ruleset\n")
         etc, users = self.files / "etc", USERS.items()
         (etc / "passwd").write_text("".join(f"{n}:x:{i}:{i}::/:/bin/sh\n" for n, i in users))
         (etc / "group").write_text("".join(f"{n}:x:{i}:\n" for n, i in users))

@@ -14,7 +14,9 @@ from machine import DEPLOY, HAS_USERS, TOP, Machine
 from office import DOMAIN, VIP, Extension, Office, guide
 from studio import Voice
 
+GUIDE = TOP / "docs/production.md"
 CALLER_HZ, AGENT_HZ = 400, 700
+CURL_TIMEOUT = 28
 # Stands in for the person at the terminal, whose values are those of the guide, and for the
 # packages, which the machines have already.
 TERMINAL = f"""
@@ -31,13 +33,14 @@ step = partial(guide, page="production.md")
 
 async def follow(machine, *blocks):
     script = "".join(blocks).replace("password-of-the-trunk", PASSWORD)
+    script = script.replace("/root/", f"{machine.files}/")
     return await machine.run(TERMINAL + script)
 
 
 async def start_engine(machine):
     addresses, install = step("Start the engines")
     addresses = addresses.replace("203.0.113.12", machine.address)
-    await follow(machine, addresses.replace("10.0.0.2", machine.cluster_ip), install)
+    await follow(machine, addresses.replace("=10.0.0.2", f"={machine.cluster_ip}"), install)
 
 
 class Production(Office):
@@ -59,7 +62,7 @@ class Production(Office):
             await start_engine(machine)
         await follow(first, *step("Write the configuration"))
 
-        create, join = step("Start the cluster")
+        create, join, _ = step("Start the cluster")
         output = await follow(first, create)
         token = output.splitlines()[-1]
         print(output.replace(token, "TOKEN"), end="")
@@ -125,11 +128,49 @@ async def hang_up(caller, agent):
     await agent.hears("BYE")
 
 
+async def assert_engine_is_closed(cluster):
+    """The firewall drops a stranger's commands, also after it is loaded as at a boot."""
+    node, engine, _ = cluster.machines
+    await engine.run("nft -f /etc/nftables.conf")
+    ping = f"curl -s --connect-timeout 1 --max-time 1 -w %{{num_connects}} {engine.cluster_ip}:2224"
+    assert (await node.attempt(ping))[1].endswith("1")
+    assert await cluster.monitor.attempt(ping) == (CURL_TIMEOUT, "0")
+
+
+async def place_calls(cluster):
+    """Adds the guide's routes and a phone, which then calls a colleague and the carrier."""
+    (routes,) = re.findall(r"(?ms)^```toml\n(.*?)^```", GUIDE.read_text())
+    for machine in cluster.machines:
+        await machine.run(f"cat >> /etc/callring/callring.toml <<'END'\n{routes}END")
+        await follow(machine, "callring users add 203 --config /etc/callring/callring.toml")
+    await cluster.machines[0].run("callring reload --all")
+
+    phone, colleague = await Extension(203).start(), cluster.phones[0]
+    phone.new_call = partial(Voice, hz=AGENT_HZ)
+    for number, callee in ("200", colleague), ("+4940123", cluster.carrier.pstn):
+        call = phone.dial_number(number)
+        await call.does("INVITE")
+        await hang_up(call, callee.called.popitem()[1])
+
+    stranger = await Agent("stranger", doors=lambda: [VIP]).listen((HERE, 5091))
+    assert (await stranger.dial(f"sip:+4940123@{DOMAIN}").ask("INVITE")).status in (401, 403)
+
+
+async def replace_first_host(cluster):
+    first = cluster.machines[0]
+    await follow(first, step("Start the cluster")[-1])
+    await cluster.cut_power(first)
+    await first.run("rm -r /var/lib/callring/* /etc/callring/*")
+    run(f"ip link set {first.name} up")
+    await follow(first, *step("Replace the first host"))
+    await cluster.wait_healthy()
+
+
 def assert_guide_is_short():
-    """Counts the keys of the configuration, an engine's two addresses and Prometheus's targets."""
-    steps = re.findall(r"(?m)^## \d+\. ", (TOP / "docs/production.md").read_text())
+    """Counts the keys of the configuration, the three variables of step 2 and the targets."""
+    steps = re.findall(r"(?m)^## \d+\. ", GUIDE.read_text())
     config = re.sub(r"(?m)^#.*", "", (DEPLOY / "production/callring.toml").read_text())
-    settings = len(re.findall(r"\w+ = [^{]", config)) + 3
+    settings = len(re.findall(r"\w+ = [^{]", config)) + 4
     print(f"{len(steps)} steps, {settings} settings")
     assert len(steps) <= 6 and settings <= 25
 
@@ -140,7 +181,9 @@ async def production(site):
     cluster = await Production().start(site)
     await cluster.expect_series("count(callring_verdict == 0) == 3")
 
-    # The limits of the guide: neither a phone nor a stranger can call out or enter the queue.
+    await assert_engine_is_closed(cluster)
+
+    # Without further routes, neither a phone nor a stranger can call out or enter the queue.
     assert (await cluster.phones[0].dial_number("+4940123").ask("INVITE")).status == 404
     stranger = await Agent("stranger", doors=lambda: [VIP]).listen((HERE, 5090))
     assert (await stranger.dial(f"sip:+49305550@{DOMAIN}").ask("INVITE")).status in (401, 403)
@@ -161,6 +204,9 @@ async def production(site):
         await talk(*lasting)
 
     assert len(engines) == 2, engines
+    await place_calls(cluster)
+    await replace_first_host(cluster)
+    await talk(*lasting)
     await hang_up(*lasting)
     await cluster.wait_idle()
     cdrs = await until("the call has a CDR", lambda: cluster.cdrs().get(lasting[0].name))

@@ -148,7 +148,10 @@ def stop(service, number=signal.SIGTERM):
 def main():
     verb, *services = (word for word in sys.argv[1:] if not word.startswith("-"))
     for service in services:
-        if verb in ("start", "enable"):
+        if verb == "enable" and "--now" not in sys.argv:
+            # A test machine never boots, so it is enough that the unit exists.
+            read_unit(service)
+        elif verb in ("start", "enable"):
             start(service)
         elif verb in ("stop", "disable"):
             stop(service)
