@@ -233,8 +233,13 @@ fn print_token(terms: &TokenTerms, listed: &ListedConfig, user: ServiceUser) -> 
         Ok::<_, Failure>(token)
     })??;
 
+    let hosts = match terms.uses {
+        0 => "any number of hosts".to_owned(),
+        1 => "one host".to_owned(),
+        uses => format!("{uses} hosts"),
+    };
     output::note(&format!(
-        "On each new host, run `callring cluster join` and enter this token. It is valid for {}.\n\
+        "Run `callring cluster join` on {hosts}, and enter this token. It is valid for {}.\n\
          Keep it secret: it gives access to the cluster's keys and to {count} of the files in {}.",
         age(terms.lifetime().as_secs()),
         files::DIRECTORY

@@ -32,14 +32,15 @@ pub async fn run_checks(config: &Config) -> Vec<Finding> {
         return findings;
     }
 
-    findings.extend(ports::check(config).await);
+    let is_node_running = ports::is_running(config).await;
+    findings.extend(ports::check(config, is_node_running));
     findings.extend(advertised::check(config).await);
     findings.extend(virtual_ip::check(config));
     findings.extend(certificates::check(config, SystemTime::now()));
 
     let sealer = check_cluster(config, &mut findings).await;
     if let Some(store) = config.store.clone().filter(|_| config.has_records()) {
-        findings.push(store::preflight::check(store, sealer.as_ref()).await);
+        findings.push(store::preflight::check(store, sealer.as_ref(), is_node_running).await);
     }
 
     findings.extend(check_callers(config));

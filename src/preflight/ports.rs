@@ -26,8 +26,8 @@ const NAME_TIMEOUT: Duration = Duration::from_secs(2);
 /// The subject of the findings about SIP listeners.
 const SIP_PORT: &str = "SIP port";
 
-pub(super) async fn check(config: &Config) -> Vec<Finding> {
-    let running_node = is_running(config).await.then_some(&*config.name);
+pub(super) fn check(config: &Config, is_node_running: bool) -> Vec<Finding> {
+    let running_node = is_node_running.then_some(&*config.name);
     let mut findings = Vec::new();
 
     for listener in &config.sip {
@@ -63,7 +63,7 @@ pub(super) async fn check(config: &Config) -> Vec<Finding> {
 
 /// Whether this node is already running: its cluster address responds with its certificate, or its
 /// admin address with its name.
-async fn is_running(config: &Config) -> bool {
+pub(super) async fn is_running(config: &Config) -> bool {
     if let Some(cluster) = &config.cluster
         && open(cluster.listen, BindOptions::default()).is_err()
         && let Ok(identity) = pki::load(&cluster.pki, &config.name, SystemTime::now())

@@ -124,7 +124,8 @@ async fn own_address_is_a_warning_only_where_the_virtual_ip_does_not_replace_it(
 #[tokio::test]
 async fn virtual_ip_on_another_host_is_no_warning() {
     let config = member_with_virtual_ip(&["udp://192.0.2.10", "tcp://192.0.2.10"]);
-    for finding in &ports::check(&config).await[..2] {
+    let is_node_running = ports::is_running(&config).await;
+    for finding in &ports::check(&config, is_node_running)[..2] {
         assert_eq!(finding.level, Level::Ok, "{finding:?}");
     }
 }

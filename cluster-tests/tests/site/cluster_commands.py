@@ -89,7 +89,7 @@ async def join_at_terminal(machine, token):
 
 async def join(machine, first, token):
     await fails(machine, JOIN, "a token is needed")
-    await fails(machine, f"echo {token[:40]} | {JOIN}", "the token is invalid")
+    await fails(machine, f"echo {token[:40]} | {JOIN}", "printed by `callring cluster token`")
     plain = await token_of(first, f"runuser -u callring -- callring token --dir {PKI}")
     await fails(machine, f"echo {plain} | {JOIN}", "grants no configuration")
 
@@ -112,7 +112,8 @@ async def join(machine, first, token):
     etc(first, "menu.secret").write_text("fedcba9876543210" * 2)
     await machine.run(f"{JOIN}; systemctl is-active callring; systemctl is-active callring-vip")
     assert secret.read_text().startswith("0123")
-    await machine.run(f"echo {await token_of(first)} | {JOIN} --overwrite")
+    output = await machine.run(f"echo {await token_of(first)} | {JOIN} --overwrite")
+    assert "needs its own directory" not in output, output
     assert secret.read_text().startswith("fedc")
 
     foreign = "join-" + "a" * 8 + token[13:]
@@ -148,6 +149,8 @@ async def cluster_commands(site):
     assert HAS_USERS, "run as root: keepalived does not run in a user namespace"
     first, second, third = [await Machine(number).boot(site) for number in (1, 2, 3)]
     token = await create(first)
+    for flags, hosts in ("", "one host"), ("--uses 2", "2 hosts"):
+        assert f" on {hosts}, " in await first.run(f"callring cluster token {flags}")
     await join(second, first, token)
     await replace(second, first)
     await join_later(third, first, token)

@@ -76,7 +76,10 @@ impl FromStr for Token {
                 address: address.to_owned(),
             })
         };
-        read().ok_or("expected join-....NAME@HOST:PORT, as printed by `callring token`")
+        read().ok_or(
+            "expected join-....NAME@HOST:PORT, as printed by `callring cluster token` or \
+             `callring token`",
+        )
     }
 }
 

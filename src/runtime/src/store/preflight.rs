@@ -19,11 +19,11 @@ const FREE_BYTES_MIN: u64 = 64 << 20;
 type Outcome = Result<String, (Level, String)>;
 
 /// Checks the store. If `sealer` gives the cluster's keys, it also warns of a disk store that
-/// another cluster has written.
-pub async fn check(store: StoreConfig, sealer: Option<&Sealer>) -> Finding {
+/// another cluster has written. `is_node_running` is true if the store's own node is running.
+pub async fn check(store: StoreConfig, sealer: Option<&Sealer>, is_node_running: bool) -> Finding {
     let cluster = sealer.map(cluster_hash);
     let checked = spawn_blocking(move || match store.location {
-        StoreLocation::Disk(dir) => check_disk(&dir, cluster),
+        StoreLocation::Disk(dir) => check_disk(&dir, cluster, is_node_running),
         #[cfg(feature = "redis")]
         StoreLocation::Redis(redis) => check_redis(&redis),
     });
@@ -65,7 +65,7 @@ pub(super) fn check_writable(dir: &Path) -> Result<&Path, String> {
     Ok(existing)
 }
 
-fn check_disk(dir: &Path, cluster: Option<u64>) -> Outcome {
+fn check_disk(dir: &Path, cluster: Option<u64>, is_node_running: bool) -> Outcome {
     let shown = dir.display();
     let file = dir.join("records");
     let existing = check_writable(dir).map_err(|text| (Level::Fail, text))?;
@@ -87,6 +87,9 @@ fn check_disk(dir: &Path, cluster: Option<u64>) -> Outcome {
 
     let is_locked = |dir: File| matches!(dir.try_lock_shared(), Err(TryLockError::WouldBlock));
     if File::open(dir).is_ok_and(is_locked) {
+        if is_node_running {
+            return Ok(format!("{shown} is in use by a running node (this one)"));
+        }
         let reason = "is in use by a running node; each node needs its own directory";
         return Err((Level::Warn, format!("{shown} {reason}")));
     }
