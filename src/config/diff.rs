@@ -62,6 +62,12 @@ fn differences<'a>(running: &'a [Setting], reloaded: &'a [Setting]) -> Vec<&'a S
         .collect()
 }
 
+/// Returns the tables of the form `[app.NAME]`.
+fn app_tables(settings: &[Setting]) -> BTreeSet<&str> {
+    let tables = settings.iter().map(|setting| setting.table.as_str());
+    tables.filter(|table| table.starts_with("app.")).collect()
+}
+
 /// Returns the names of the remote applications that depend on any of the `changed` settings.
 fn affected_apps(
     running: &Config,
@@ -188,12 +194,19 @@ impl ConfigDiff {
         settings.dyn_sort_by_key(super::show::sort_key);
         config.shared_hash = super::shared_settings::hash(&settings);
 
-        let (changed, restart): (Vec<_>, Vec<_>) = differing
+        let (mut changed, restart): (Vec<_>, Vec<_>) = differing
             .into_iter()
             .partition(|setting| is_applied(setting));
+        let changed_apps = affected_apps(&running.config, &config, &changed);
+
+        // The defaults of an added or removed application would hide the settings that were edited.
+        let added_or_removed = &app_tables(&running.settings) ^ &app_tables(&reloaded_settings);
+        changed.retain(|setting| {
+            setting.from != "default" || !added_or_removed.contains(setting.table.as_str())
+        });
         Ok(Self {
             conflict,
-            changed_apps: affected_apps(&running.config, &config, &changed),
+            changed_apps,
             config,
             settings,
             changed: names(&changed),
@@ -303,6 +316,16 @@ mod tests {
         let change = reload(listed(&format!("{other}{MENU}")), &edited).unwrap();
         assert_eq!(change.changed, ["[app.menu] timeout_ms"]);
         assert_eq!(change.changed_apps, ["menu"].into());
+    }
+
+    #[test]
+    fn defaults_of_an_added_or_removed_application_are_not_listed() {
+        let other = MENU.replace("menu", "menu2");
+        let both = format!("{other}{MENU}");
+        for (before, after) in [(&other, &both), (&both, &other)] {
+            let change = reload(listed(before), after).unwrap();
+            assert_eq!(change.changed, ["[app.menu] url"]);
+        }
     }
 
     #[test]
