@@ -9,11 +9,10 @@
 //! that frame precedes every later echo. A fresh echo without a preceding `Missed` proves that the
 //! replica made no promise on the grounds of silence.
 
-use std::collections::BTreeMap;
-
 use callring_base::ids::MemberId;
 use callring_base::time::{Duration, Instant};
 
+use super::shard_map::ShardMap;
 use super::topology::MemberShard;
 
 /// After a longer gap between echoes, records are resent regardless. The other side of a partition
@@ -32,7 +31,7 @@ struct AckValidity {
 
 /// The ack validity of each member shard that sends `Missed`.
 #[derive(Debug, Default)]
-pub(crate) struct AckValidities(BTreeMap<MemberShard, AckValidity>);
+pub(crate) struct AckValidities(ShardMap<AckValidity>);
 
 impl AckValidities {
     /// Handles a `Missed` frame, which invalidates all earlier acks of `shard`.
@@ -42,12 +41,12 @@ impl AckValidities {
             since: now,
             echoed: now,
         };
-        self.0.insert(shard, validity);
+        *self.0.get_or_insert_with(shard, || validity) = validity;
     }
 
     /// Notes an echo. One that ends a gap of more than [`GAP_MAX`] invalidates the earlier acks.
     pub(super) fn on_echo(&mut self, shard: MemberShard, now: Instant) {
-        if let Some(validity) = self.0.get_mut(&shard) {
+        if let Some(validity) = self.0.get_mut(shard) {
             if now.since(validity.echoed) > GAP_MAX {
                 validity.since = now;
             }
@@ -58,11 +57,11 @@ impl AckValidities {
     /// Returns whether `shard` has reported no silence since it acknowledged `stamp`.
     pub(super) fn is_valid(&self, shard: MemberShard, session: u64, stamp: Instant) -> bool {
         self.0
-            .get(&shard)
+            .get(shard)
             .is_some_and(|validity| validity.session == session && stamp > validity.since)
     }
 
     pub(super) fn forget(&mut self, member: MemberId) {
-        self.0.retain(|shard, _| shard.member != member);
+        self.0.retain(|shard| shard.member != member);
     }
 }

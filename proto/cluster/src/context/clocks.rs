@@ -6,8 +6,7 @@
 //! the same rate. The fastest stamped frame so far therefore shows when a later frame would have
 //! arrived if it had not waited. No wall clock is involved.
 
-use std::collections::BTreeMap;
-
+use super::shard_map::ShardMap;
 use super::topology::MemberShard;
 use callring_base::ids::MemberId;
 use callring_base::time::{Duration, Instant};
@@ -41,7 +40,7 @@ struct RemoteClock {
 /// The clocks of the other members' shards.
 #[derive(Debug, Default)]
 pub(crate) struct RemoteClocks {
-    clocks: BTreeMap<MemberShard, RemoteClock>,
+    clocks: ShardMap<RemoteClock>,
     /// When this shard last sent stamps while it had no calls.
     stamped_at: Option<Instant>,
 }
@@ -49,7 +48,7 @@ pub(crate) struct RemoteClocks {
 impl RemoteClocks {
     /// Notes the stamp of an ordered frame. Returns the time since that frame was sent.
     pub(crate) fn on_stamp(&mut self, from: MemberShard, stamp: u64, now: Instant) -> Duration {
-        let clock = self.clocks.entry(from).or_default();
+        let clock = self.clocks.get_or_default(from);
         let stamp = Instant::from_nanos(stamp);
 
         // Move the reference by the difference between the two stamps. At most one of `elapsed`
@@ -76,7 +75,7 @@ impl RemoteClocks {
             return;
         }
 
-        let clock = self.clocks.entry(from).or_default();
+        let clock = self.clocks.get_or_default(from);
         let sample = now.since(echo);
         clock.echo = clock.echo.max(Some(echo));
         let shortest = clock.shortest_round_trip.unwrap_or(sample);
@@ -85,7 +84,7 @@ impl RemoteClocks {
 
     /// Returns the time that a frame from `shard` takes if it does not wait.
     pub(crate) fn latency(&self, shard: MemberShard) -> Duration {
-        let clock = self.clocks.get(&shard);
+        let clock = self.clocks.get(shard);
         let round_trip = clock.and_then(|clock| clock.shortest_round_trip);
         (round_trip.unwrap_or_default() / 2).min(LATENCY_MAX)
     }
@@ -94,7 +93,7 @@ impl RemoteClocks {
     pub(super) fn longest_latency(&self) -> Duration {
         self.clocks
             .keys()
-            .map(|shard| self.latency(*shard))
+            .map(|shard| self.latency(shard))
             .max()
             .unwrap_or_default()
     }
@@ -110,7 +109,7 @@ impl RemoteClocks {
 
     /// Drops the state of a member that is gone.
     pub(super) fn forget(&mut self, member: MemberId) {
-        self.clocks.retain(|shard, _| shard.member != member);
+        self.clocks.retain(|shard| shard.member != member);
     }
 }
 

@@ -80,7 +80,7 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
 
     /// Returns whether `shard` has echoed every batch, and has yet to acknowledge one.
     fn withholds_ack(&self, shard: MemberShard) -> bool {
-        let stream = self.streams.senders.get(&shard);
+        let stream = self.streams.senders.get(shard);
         let sent = stream.and_then(ReplicationStream::last_unacked_at);
         sent.is_some_and(|sent| self.detector.echoed_since(shard, sent))
     }

@@ -20,8 +20,7 @@
 //!
 //! The table in `context/mod.rs` defines the predicates that combine silence with other evidence.
 
-use std::collections::BTreeMap;
-
+use super::shard_map::ShardMap;
 use super::stall::{GracePeriod, StallCheck};
 use super::topology::MemberShard;
 use callring_base::ids::MemberId;
@@ -143,7 +142,7 @@ pub(crate) struct FailureDetector {
     /// The configured minimum of `silence`, the time after which a shard that owes a reply is
     /// silent.
     floor: Duration,
-    contacts: BTreeMap<MemberShard, ContactState>,
+    contacts: ShardMap<ContactState>,
     /// The shards from which a reply is due, in order. Only they can have a deadline.
     awaited: Vec<MemberShard>,
     grace: Option<GracePeriod>,
@@ -163,7 +162,7 @@ impl FailureDetector {
     pub(crate) fn new(floor: Duration) -> Self {
         Self {
             floor,
-            contacts: BTreeMap::new(),
+            contacts: ShardMap::default(),
             awaited: Vec::new(),
             grace: None,
             grace_ended_at: Instant::from_nanos(0),
@@ -176,7 +175,7 @@ impl FailureDetector {
     /// Returns the state for `shard`, which is created on first use.
     fn contact(&mut self, shard: MemberShard) -> &mut ContactState {
         let in_grace = self.grace.is_some();
-        self.contacts.entry(shard).or_insert(ContactState {
+        self.contacts.get_or_insert_with(shard, || ContactState {
             received_at: None,
             due_since: None,
             pinged_at: None,
@@ -204,7 +203,7 @@ impl FailureDetector {
 
     /// Returns the shortest time after which `shard` can find this member silent.
     pub(crate) fn least_silence(&self, shard: MemberShard) -> Duration {
-        let contact = self.contacts.get(&shard);
+        let contact = self.contacts.get(shard);
         contact.map_or(self.floor, |contact| self.base_timeout(contact))
     }
 
@@ -232,7 +231,7 @@ impl FailureDetector {
         is_echo: bool,
         now: Instant,
     ) -> bool {
-        let Some(contact) = self.contacts.get(&shard) else {
+        let Some(contact) = self.contacts.get(shard) else {
             return false;
         };
 
@@ -309,7 +308,7 @@ impl FailureDetector {
 
         let base = self
             .contacts
-            .get(&shard)
+            .get(shard)
             .map_or(floor, |contact| self.base_timeout(contact));
         let contact = self.contact(shard);
         // Ignore an echo that is not the latest, or whose timestamp cannot have been sent yet.
@@ -363,19 +362,19 @@ impl FailureDetector {
     /// Returns whether `shard` is silent.
     #[must_use]
     pub(crate) fn is_silent(&self, shard: MemberShard) -> bool {
-        let contact = self.contacts.get(&shard);
+        let contact = self.contacts.get(shard);
         contact.is_some_and(|contact| contact.silent)
     }
 
     /// Returns whether `shard` has yet to echo a timestamp.
     pub(crate) fn owes_reply(&self, shard: MemberShard) -> bool {
-        let contact = self.contacts.get(&shard);
+        let contact = self.contacts.get(shard);
         contact.is_some_and(|contact| contact.due_since.is_some())
     }
 
     /// Returns since when `shard` has owed a reply.
     pub(crate) fn due_since(&self, shard: MemberShard) -> Option<Instant> {
-        self.contacts.get(&shard)?.due_since
+        self.contacts.get(shard)?.due_since
     }
 
     /// Returns whether `shard` has owed a reply for `span`.
@@ -388,7 +387,7 @@ impl FailureDetector {
     /// (rule 26).
     #[must_use]
     pub(crate) fn is_unconfirmed(&self, shard: MemberShard) -> bool {
-        let contact = self.contacts.get(&shard);
+        let contact = self.contacts.get(shard);
         contact.is_some_and(|contact| contact.unconfirmed)
     }
 
@@ -430,7 +429,7 @@ impl FailureDetector {
     /// Returns whether `shard` is not silent, and has responded since any grace period began.
     #[must_use]
     pub(crate) fn is_responsive(&self, shard: MemberShard) -> bool {
-        let contact = self.contacts.get(&shard);
+        let contact = self.contacts.get(shard);
         contact
             .is_none_or(|contact| !contact.silent && !contact.unconfirmed && !contact.missed_grace)
     }
@@ -477,7 +476,7 @@ impl FailureDetector {
             }
         }
 
-        self.awaited = self.contacts.keys().copied().collect();
+        self.awaited = self.contacts.keys().collect();
 
         // Keep the earlier span, because links that were lost need just as long to reconnect.
         let before = self.grace.take();
@@ -496,9 +495,9 @@ impl FailureDetector {
     /// (rule 6).
     pub(crate) fn on_port_closed(&mut self, member: MemberId, now: Instant) -> Vec<MemberShard> {
         let mut silent = Vec::new();
-        for (shard, contact) in self.contacts.range_mut(MemberShard::first(member)..) {
+        for (shard, contact) in self.contacts.iter_mut() {
             if shard.member != member {
-                break;
+                continue;
             }
 
             let base = self
@@ -513,7 +512,7 @@ impl FailureDetector {
             if contact.due_since.is_some_and(is_overdue) && !contact.silent {
                 contact.silent = true;
                 contact.unconfirmed = false;
-                silent.push(*shard);
+                silent.push(shard);
             }
             contact.port_closed = true;
         }
@@ -573,7 +572,7 @@ impl FailureDetector {
     /// Returns whether a frame has ever arrived from `shard`.
     #[must_use]
     pub(crate) fn has_responded(&self, shard: MemberShard) -> bool {
-        let contact = self.contacts.get(&shard);
+        let contact = self.contacts.get(shard);
         contact.is_some_and(|contact| contact.received_at.is_some())
     }
 
@@ -581,7 +580,7 @@ impl FailureDetector {
     #[must_use]
     pub(crate) fn echoed_since(&self, shard: MemberShard, since: Instant) -> bool {
         self.contacts
-            .get(&shard)
+            .get(shard)
             .and_then(|contact| contact.echo)
             .is_some_and(|echo| echo >= since)
     }
@@ -590,7 +589,7 @@ impl FailureDetector {
     /// does not count, because the other shard uses its own timeout.
     #[must_use]
     pub(crate) fn has_recent_echo(&self, shard: MemberShard, now: Instant) -> bool {
-        self.contacts.get(&shard).is_some_and(|contact| {
+        self.contacts.get(shard).is_some_and(|contact| {
             contact
                 .echo
                 .is_some_and(|echo| now.since(echo) < self.base_timeout(contact) / 2)
@@ -601,7 +600,7 @@ impl FailureDetector {
     /// found this member silent since, and so has promised the call to no claimant.
     #[must_use]
     pub(crate) fn is_ack_valid(&self, shard: MemberShard, stamp: Instant, now: Instant) -> bool {
-        let contact = self.contacts.get(&shard);
+        let contact = self.contacts.get(shard);
         self.has_recent_echo(shard, now)
             && contact.is_some_and(|contact| stamp >= contact.unbroken_since)
     }
@@ -609,18 +608,18 @@ impl FailureDetector {
     /// Returns when `shard` was last pinged.
     #[must_use]
     pub(crate) fn pinged_at(&self, shard: MemberShard) -> Option<Instant> {
-        self.contacts.get(&shard)?.pinged_at
+        self.contacts.get(shard)?.pinged_at
     }
 
     /// Returns when the latest frame from `shard` arrived.
     pub(super) fn received_at(&self, shard: MemberShard) -> Option<Instant> {
-        self.contacts.get(&shard)?.received_at
+        self.contacts.get(shard)?.received_at
     }
 
     /// Returns the smoothed round-trip time to `shard`.
     #[must_use]
     pub(crate) fn rtt(&self, shard: MemberShard) -> Option<Duration> {
-        self.contacts.get(&shard)?.rtt
+        self.contacts.get(shard)?.rtt
     }
 
     /// Returns the shards that are silent.
@@ -628,7 +627,7 @@ impl FailureDetector {
         self.contacts
             .iter()
             .filter(|(_, contact)| contact.silent)
-            .map(|(shard, _)| *shard)
+            .map(|(shard, _)| shard)
     }
 
     /// Returns when the shard becomes silent, if its timeout is running.
@@ -647,7 +646,7 @@ impl FailureDetector {
     /// silent.
     pub(super) fn search_starts(&self) -> impl Iterator<Item = (MemberShard, Instant)> + '_ {
         self.awaited.iter().filter_map(|shard| {
-            let contact = self.contacts.get(shard)?;
+            let contact = self.contacts.get(*shard)?;
             let since = contact
                 .due_since?
                 .max(contact.received_at.unwrap_or(Instant::START));
@@ -667,7 +666,7 @@ impl FailureDetector {
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         self.awaited
             .iter()
-            .filter_map(|shard| self.silence_deadline(self.contacts.get(shard)?))
+            .filter_map(|shard| self.silence_deadline(self.contacts.get(*shard)?))
             .chain(self.grace_deadline())
             .min()
     }
@@ -721,7 +720,7 @@ impl FailureDetector {
     fn expired_timeouts(&self, now: Instant) -> Vec<ExpiredTimeout> {
         let mut expired = Vec::new();
         for &shard in &self.awaited {
-            if let Some(contact) = self.contacts.get(&shard)
+            if let Some(contact) = self.contacts.get(shard)
                 && let Some(deadline) = self.silence_deadline(contact)
                 && deadline <= now
             {
@@ -757,7 +756,7 @@ impl FailureDetector {
 
     /// Drops the state of a member that is gone.
     pub(crate) fn forget(&mut self, member: MemberId) {
-        self.contacts.retain(|shard, _| shard.member != member);
+        self.contacts.retain(|shard| shard.member != member);
         self.awaited.retain(|shard| shard.member != member);
     }
 }

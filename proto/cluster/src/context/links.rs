@@ -37,13 +37,13 @@ impl<HeldOutput> LinkHandler<'_, HeldOutput> {
 
     /// Ends `session` with each shard of `member`.
     pub(crate) fn down(&mut self, member: MemberId, session: u64, now: Instant) {
-        for (shard, stream) in &mut self.streams.senders {
+        for (shard, stream) in self.streams.senders.iter_mut() {
             if shard.member == member && stream.session() == Some(session) {
                 stream.down();
                 self.detector.lost_link();
                 // A broken link does not prove that the member has failed, but it starts the
                 // silence timeout.
-                self.detector.expect_reply(*shard, now);
+                self.detector.expect_reply(shard, now);
             }
         }
     }
@@ -149,7 +149,7 @@ impl<HeldOutput> LinkHandler<'_, HeldOutput> {
 
         // A stream stays pending only if its records may wait for a later batch.
         streams.pending.retain(|&to| {
-            let Some(stream) = streams.senders.get_mut(&to) else {
+            let Some(stream) = streams.senders.get_mut(to) else {
                 return false;
             };
             if let Some(until) = stream.lingers_until(now) {

@@ -86,6 +86,7 @@ mod outages;
 mod readiness;
 mod release;
 pub(crate) mod replication_stream;
+mod shard_map;
 pub(crate) mod stall;
 mod streams;
 mod takeover_log;
@@ -359,7 +360,7 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
         if previous_shards != Some(shards) {
             self.streams
                 .senders
-                .retain(|to, _| to.member != member || to.shard < shards);
+                .retain(|to| to.member != member || to.shard < shards);
         }
 
         for shard in 0..shards {
@@ -891,7 +892,7 @@ impl<HeldOutput> ClusterContext<HeldOutput> {
     /// Sends the records queued for `member` at once, because an output waits for its ack of `key`.
     pub(crate) fn expedite(&mut self, member: MemberId, key: CallId) {
         let shard = self.topology.shard_of(member, key);
-        if let Some(stream) = self.streams.senders.get_mut(&shard) {
+        if let Some(stream) = self.streams.senders.get_mut(shard) {
             stream.expedite();
         }
     }

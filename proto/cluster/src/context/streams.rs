@@ -6,7 +6,7 @@
 //! expected *position*, or sequence number, because a batch that is out of order or from another
 //! session is dropped, and a new session resends current state.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use callring_base::ids::MemberId;
 use callring_base::time::Instant;
@@ -17,6 +17,7 @@ use super::failure_detector::FailureDetector;
 use super::outages::Outages;
 use super::release::PendingReleases;
 use super::replication_stream::{InFlight, ReplicationStream};
+use super::shard_map::ShardMap;
 use super::topology::{MemberShard, Topology};
 use crate::wire::{Batch, Frame, Missed, ReplicationAck};
 
@@ -24,12 +25,12 @@ use crate::wire::{Batch, Frame, Missed, ReplicationAck};
 #[derive(Debug, Default)]
 pub(crate) struct Streams {
     /// The sending end of the stream to each member shard.
-    pub(super) senders: BTreeMap<MemberShard, ReplicationStream>,
+    pub(super) senders: ShardMap<ReplicationStream>,
     /// The streams that may have something to send, in order. Only they are flushed, so that the
     /// cost of a call does not grow with the number of members.
     pub(super) pending: Vec<MemberShard>,
     /// The next position expected from each sender.
-    expected: BTreeMap<MemberShard, u64>,
+    expected: ShardMap<u64>,
     /// The earliest deadline of a stream that holds only lazily queued records.
     pub(super) lingering: Option<Instant>,
     pub(crate) releases: PendingReleases,
@@ -42,7 +43,7 @@ impl Streams {
     /// Returns the stream to a shard. It has no session until the link comes up.
     pub(crate) fn to(&mut self, shard: MemberShard) -> &mut ReplicationStream {
         self.mark_pending(shard);
-        self.senders.entry(shard).or_default()
+        self.senders.get_or_default(shard)
     }
 
     fn mark_pending(&mut self, shard: MemberShard) {
@@ -53,19 +54,19 @@ impl Streams {
 
     /// Returns the shards that have a stream, with or without a session.
     pub(crate) fn shards(&self) -> impl Iterator<Item = MemberShard> + '_ {
-        self.senders.keys().copied()
+        self.senders.keys()
     }
 
     /// Returns the shards that have a session, each with that session.
     pub(crate) fn linked(&self) -> impl Iterator<Item = (MemberShard, u64)> + '_ {
         self.senders
             .iter()
-            .filter_map(|(shard, stream)| Some((*shard, stream.session()?)))
+            .filter_map(|(shard, stream)| Some((shard, stream.session()?)))
     }
 
     /// Returns the session of the link to `shard`, if there is one.
     pub(crate) fn session(&self, shard: MemberShard) -> Option<u64> {
-        self.senders.get(&shard)?.session()
+        self.senders.get(shard)?.session()
     }
 
     /// Returns whether some shard of `member` is linked and responsive. With `needs_frame`, a frame
@@ -86,15 +87,15 @@ impl Streams {
     /// Starts a session.
     pub(super) fn up(&mut self, shard: MemberShard, session: u64, now: Instant) {
         self.to(shard).up(session);
-        self.expected.insert(shard, 0);
+        *self.expected.get_or_default(shard) = 0;
         self.send_missed(shard);
         self.send_releases(shard, now);
     }
 
     /// Drops the streams of a member that is gone.
     pub(super) fn forget(&mut self, member: MemberId) {
-        self.senders.retain(|shard, _| shard.member != member);
-        self.expected.retain(|shard, _| shard.member != member);
+        self.senders.retain(|shard| shard.member != member);
+        self.expected.retain(|shard| shard.member != member);
         self.ack_validity.forget(member);
         self.clocks.forget(member);
         self.outages.forget(member.node);
@@ -113,7 +114,7 @@ impl Streams {
     pub(crate) fn acked(&mut self, shard: MemberShard, ack: &ReplicationAck) -> Vec<InFlight> {
         self.mark_pending(shard); // The window may open.
 
-        match self.senders.get_mut(&shard) {
+        match self.senders.get_mut(shard) {
             Some(stream) if stream.session() == Some(ack.session) => stream.acked(ack.upto),
             _ => Vec::new(),
         }
@@ -128,7 +129,7 @@ impl Streams {
         session: Option<u64>,
         batch: &Batch,
     ) -> Option<u64> {
-        let next = self.expected.entry(from).or_default();
+        let next = self.expected.get_or_default(from);
         if session.is_some_and(|session| batch.session != session || batch.first != *next) {
             return None;
         }
@@ -138,7 +139,7 @@ impl Streams {
     }
 
     pub(super) fn send_releases(&mut self, to: MemberShard, now: Instant) {
-        if let Some(stream) = self.senders.get_mut(&to) {
+        if let Some(stream) = self.senders.get_mut(to) {
             self.releases.send(to, stream, now);
             self.mark_pending(to);
         }
