@@ -48,6 +48,8 @@ use callring_base::tls_failure::TlsFailure;
 use callring_cluster::policy::ReplicateFrom;
 use callring_cluster::view::View;
 use callring_sip::htdigest::Users;
+use callring_sip::locator::Locator;
+use callring_sip::message::Message;
 pub use control::{
     CallDetail, CallFilter, CallState, CallSummary, CdrSinkSummary, ControlRequest,
     ControlResponse, Coverage, FlowSummary, Histogram, OutcomeSummary, PeerSummary, SEARCH_TIMEOUT,
@@ -71,6 +73,30 @@ pub fn has_stalled(due: Instant, now: Instant) -> bool {
     now.since(due) >= T1_X64
 }
 
+/// A SIP message with all that the shard which received it has found out, so that the shard to
+/// which it belongs neither parses nor decrypts anything again.
+#[derive(Clone, Debug)]
+pub struct ForwardedSip {
+    pub(crate) flow: Flow,
+    /// The message as received.
+    pub(crate) bytes: Bytes,
+    pub(crate) message: Message,
+    /// The content of its tag or branch, if that has selected the shard.
+    pub(crate) locator: Option<Locator>,
+}
+
+impl ForwardedSip {
+    /// Copies a message whose shard no locator has selected.
+    pub(crate) fn of(message: &Message, flow: &Flow) -> Self {
+        Self {
+            flow: flow.clone(),
+            bytes: message.bytes().clone(),
+            message: message.clone(),
+            locator: None,
+        }
+    }
+}
+
 /// An input to a shard. For the passing of time, see [`crate::shard::Shard::handle_timeout`].
 #[derive(Clone, Debug)]
 pub enum Input {
@@ -81,6 +107,8 @@ pub enum Input {
         /// The message as received.
         bytes: Bytes,
     },
+    /// Another shard of this node has received a message that belongs to this one.
+    ForwardedSip(Box<ForwardedSip>),
     /// A SIP connection was established.
     ConnectionOpened(Flow),
     /// A connection has closed. Anything written to it afterwards is lost.

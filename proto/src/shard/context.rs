@@ -36,7 +36,7 @@ use super::trace::Tracer;
 use super::transport::{
     DnsLookups, FlowSelector, InboundRequest, Sender, TransportLayer, note_final_response,
 };
-use crate::io::{ControlRequest, Input, Output, Step};
+use crate::io::{ControlRequest, ForwardedSip, Input, Output, Step};
 
 /// The request id of a signal that expects no response.
 pub(crate) const NO_REPLY: u64 = 0;
@@ -354,20 +354,26 @@ impl ShardContext {
     }
 
     /// Forwards a message that starts no call to another shard of this node.
-    pub(crate) fn forward_sip(&mut self, shard: u16, flow: Flow, bytes: Bytes) {
-        self.stats.sip_in.uncount(label(&bytes));
-        self.outbox.push(forward(shard, Input::Sip { flow, bytes }));
+    pub(crate) fn forward_sip(&mut self, shard: u16, sip: ForwardedSip) {
+        self.stats.sip_in.uncount(label(&sip.bytes));
+        let input = Input::ForwardedSip(Box::new(sip));
+        self.outbox.push(forward(shard, input));
     }
 
     /// Forwards an out-of-dialog request, which may start a call, to another shard of this node.
     pub(crate) fn forward_out_of_dialog(&mut self, shard: u16, inbound: InboundRequest) {
         let may_start_call = inbound.request.method().may_begin();
-        let InboundRequest { flow, bytes, .. } = inbound;
+        let sip = ForwardedSip {
+            flow: inbound.flow,
+            bytes: inbound.bytes,
+            message: inbound.request,
+            locator: None,
+        };
 
-        self.stats.sip_in.uncount(label(&bytes));
+        self.stats.sip_in.uncount(label(&sip.bytes));
         self.outbox.push(Output::Forward {
             shard,
-            input: Input::Sip { flow, bytes },
+            input: Input::ForwardedSip(Box::new(sip)),
             may_start_call,
         });
     }

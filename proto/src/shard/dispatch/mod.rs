@@ -59,7 +59,7 @@ use super::shared_record::SharedOps;
 use super::startup_hold::StartupHold;
 use super::subscriptions::Subscriptions;
 use super::transport::{DnsRequester, DnsResult, UNSPECIFIED};
-use crate::io::{FlowEnd, Input, NewCallCounts, Output};
+use crate::io::{FlowEnd, ForwardedSip, Input, NewCallCounts, Output};
 
 /// The maximum number of call deadlines processed in one batch. Many calls can expire at once.
 const DUE_MAX: usize = 200;
@@ -448,6 +448,7 @@ impl Shard {
         self.cx.transport.holders.expire(now);
         match input {
             Input::Sip { flow, bytes } => self.on_sip(flow, bytes, now),
+            Input::ForwardedSip(sip) => self.on_forwarded_sip(*sip, now),
             Input::ConnectionOpened(flow) => self.connections.on_opened(&self.cx, &flow, now),
             Input::ConnectionClosed { flow, cause } => self.on_connection_ended(&flow, cause, now),
             Input::Congestion {
@@ -755,6 +756,19 @@ impl Shard {
         }
 
         let route = self.ingress().on_sip(flow, bytes, parsed, now);
+        self.dispatch(route, now);
+    }
+
+    fn on_forwarded_sip(&mut self, sip: ForwardedSip, now: Instant) {
+        let ForwardedSip {
+            flow,
+            bytes,
+            message,
+            locator,
+        } = sip;
+        let route = self
+            .ingress()
+            .on_message(flow, bytes, message, locator, now);
         self.dispatch(route, now);
     }
 

@@ -43,7 +43,7 @@ use super::proxy::{self, Arrival, Proxy, ProxyState};
 use super::registrar::RegisterQueue;
 use super::startup_hold::StartupHold;
 use super::transport::{InboundRequest, NO_FIELDS};
-use crate::io::Output;
+use crate::io::{ForwardedSip, Output};
 
 /// Replaces a malformed message and its parse error with the repaired message, if there is one
 /// (SIP.md S10).
@@ -103,14 +103,24 @@ impl IngressHandler<'_> {
         parsed: Result<Message, Malformed>,
         now: Instant,
     ) -> Option<IngressRoute> {
-        let message = match parsed {
-            Ok(message) => message,
+        match parsed {
+            Ok(message) => self.on_message(flow, bytes, message, None, now),
             Err(malformed) => {
                 self.on_unparsed(flow, &bytes, malformed);
-                return None;
+                None
             }
-        };
+        }
+    }
 
+    /// Routes a valid message. `locator` is its locator, if another shard has already opened that.
+    pub(crate) fn on_message(
+        &mut self,
+        flow: Flow,
+        bytes: Bytes,
+        message: Message,
+        locator: Option<Locator>,
+        now: Instant,
+    ) -> Option<IngressRoute> {
         self.cx.stats.sip_in.count(label(&bytes));
         if self.startup.poll_active(self.cx, now) {
             self.cx.stats.rejected.count("joining");
@@ -127,6 +137,9 @@ impl IngressHandler<'_> {
             return self.end_rejected_dialog(flow, &message, now);
         }
 
+        if let Some(locator) = locator {
+            return self.on_located(locator, flow, bytes, message, now);
+        }
         if let Some(accepted) = proxy::as_accepted_notify(&message, &flow) {
             return self.on_response(flow, accepted.bytes().clone(), accepted, now);
         }
@@ -247,7 +260,7 @@ impl IngressHandler<'_> {
         let locator = self.cx.ids.sealer.open_branch(call_id, branch)?;
 
         if let Some(shard) = self.cx.node.other_shard(locator.call.position) {
-            self.cx.forward_sip(shard, flow, message.bytes().clone());
+            self.cx.forward_sip(shard, ForwardedSip::of(message, &flow));
             return None;
         }
 
@@ -369,7 +382,13 @@ impl IngressHandler<'_> {
         self.note_contact(&message, &flow, now);
 
         if let Some(shard) = self.cx.node.other_shard(key.position) {
-            self.cx.forward_sip(shard, flow, bytes);
+            let sip = ForwardedSip {
+                flow,
+                bytes,
+                message,
+                locator: Some(locator),
+            };
+            self.cx.forward_sip(shard, sip);
         } else if is_position_key(key) {
             // This is the response to a request that belongs to no call, so only the member that
             // sent that request can handle it.

@@ -40,6 +40,7 @@ use self::register::Servers;
 pub(super) use self::response::{Arrival, as_accepted_notify};
 use self::transactions::{Exchange, Purpose, Transaction, Transactions};
 use self::turns::Turns;
+use crate::io::ForwardedSip;
 use crate::shard::auth::LookupStatus;
 use crate::shard::context::ShardContext;
 use crate::shard::registrar::send_message;
@@ -183,8 +184,7 @@ impl Proxy<'_> {
     fn forward_to_other_shard(&mut self, message: &Message, flow: &Flow) -> bool {
         let shard = self.cx.node.other_shard(self.position_of(message));
         if let Some(shard) = shard {
-            self.cx
-                .forward_sip(shard, flow.clone(), message.bytes().clone());
+            self.cx.forward_sip(shard, ForwardedSip::of(message, flow));
         }
         shard.is_some()
     }

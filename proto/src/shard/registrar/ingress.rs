@@ -7,6 +7,7 @@ use callring_cluster::wire;
 use callring_sip::registrar::screen;
 
 use super::requests::{request_unverified_refresh, with_binding_limit};
+use crate::io::ForwardedSip;
 use crate::shard::auth::LookupStatus;
 use crate::shard::common::key_of_user;
 use crate::shard::context::ShardContext;
@@ -43,7 +44,7 @@ pub(super) fn register(cx: &mut ShardContext, inbound: &InboundRequest, now: Ins
     let user = aor.trim_start_matches("sip:");
     let key = key_of_user(&cx.ids.sealer, user);
     if let Some(shard) = cx.node.other_shard(key.position) {
-        cx.forward_sip(shard, flow.clone(), inbound.bytes.clone());
+        cx.forward_sip(shard, ForwardedSip::of(request, flow));
         return true;
     }
 

@@ -150,7 +150,10 @@ impl ShardMachine for Echo {
             | Input::Ban(_)
             | Input::Counts(_)
             | Input::VirtualIpAcquired(_) => {}
-            Input::Logins(_) | Input::PeerConnection(_) | Input::Queues(..) => {}
+            Input::ForwardedSip(_)
+            | Input::Logins(_)
+            | Input::PeerConnection(_)
+            | Input::Queues(..) => {}
             Input::Overloaded(so) => self.log.push(format!("overloaded {so}")),
             Input::Peers(_) | Input::PortClosed(_) => {} // the stub has no peers
             Input::ConnectionOpened(_) => self.log.push("opened".into()),

@@ -5,7 +5,7 @@
 //! messages go through admission control, tracing and the capture. Each method returns whether
 //! more input is waiting. New requests that the shard has queued come last.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -32,7 +32,7 @@ const TURN_LAG_MAX: Duration = Duration::from_millis(100);
 
 /// Whether `session`, the number of a link, identifies the present link to `member` and not one
 /// that has ended.
-fn is_current_link(links: &HashMap<MemberId, MemberLink>, member: MemberId, session: u64) -> bool {
+fn is_current_link(links: &BTreeMap<MemberId, MemberLink>, member: MemberId, session: u64) -> bool {
     links
         .get(&member)
         .is_some_and(|link| link.session == session)
@@ -112,7 +112,7 @@ impl<M: ShardMachine> ShardLoop<M> {
     /// transactions, so they would reject the stale ones.
     fn close_links_after_stall(&mut self, stall: Duration, discarded: usize) {
         // The frames of a link that is not in `links` are ignored.
-        for (_, link) in self.links.drain() {
+        for link in std::mem::take(&mut self.links).into_values() {
             link.sender.close_after_stall();
         }
 
@@ -144,7 +144,7 @@ impl<M: ShardMachine> ShardLoop<M> {
                     self.recorder.record_input(&input);
                 }
                 self.pacer
-                    .count_messages(usize::from(matches!(input, Input::Sip { .. })));
+                    .count_messages(usize::from(matches!(input, Input::ForwardedSip(_))));
                 self.machine.handle(now, input);
             }
             LocalInput::Control(request, reply) => {

@@ -12,7 +12,7 @@
 //! Other tasks reach a shard through its [`ShardInbox`], which has three queues: `fabric` for the
 //! links to other members, `streams` for SIP connections, and `local` for the rest of the node.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
@@ -304,7 +304,7 @@ pub(crate) struct ShardLoop<M> {
     memory: MemoryMonitor,
     /// `None` if the node has no store.
     store: Option<StoreLink>,
-    links: HashMap<MemberId, MemberLink>,
+    links: BTreeMap<MemberId, MemberLink>,
     /// Writers of the SIP connections, by connection number.
     writers: HashMap<u64, ConnectionWriter>,
     /// The numbers of the connections that were reported to the shard as congested.
@@ -387,7 +387,7 @@ impl<M: ShardMachine> ShardLoop<M> {
             peer_reports: parts.peer_reports,
             memory: parts.memory,
             store: None,
-            links: HashMap::new(),
+            links: BTreeMap::new(),
             writers: HashMap::new(),
             congested: BTreeSet::new(),
             pending_requests: HashMap::new(),
