@@ -17,10 +17,13 @@ use std::time::{Duration, Instant};
 /// The longest time between the wake-ups of a busy thread, and thus the most that an input is
 /// delayed. A round trip to a replica takes about as long. Above 6 ms, that would raise the
 /// timeout of the failure detector.
-const INTERVAL_MAX: Duration = Duration::from_millis(4);
+const INTERVAL_MAX: Duration = Duration::from_millis(6);
 const INTERVAL_MIN: Duration = Duration::from_millis(2);
-/// Within those bounds, an interval is to collect this many SIP messages.
+/// Within those bounds, an interval is to collect this many SIP messages for each shard of the
+/// thread, because each shard's turn begins with cold caches.
 const BATCH_MESSAGES: u32 = 16;
+/// All of them may arrive at one socket, which its shard must be able to read within a turn.
+const BATCH_MESSAGES_MAX: u32 = 32;
 /// The time over which SIP messages are counted.
 const WINDOW: Duration = Duration::from_millis(100);
 /// A thread is busy if its shards have received this many SIP messages in the last window.
@@ -61,14 +64,15 @@ impl Coalescer {
     }
 
     /// Returns how long a thread that has run out of work sleeps before it polls its sockets.
-    fn next_pause(&mut self, now: Instant) -> Duration {
+    fn next_pause(&mut self, shards: u16, now: Instant) -> Duration {
         let elapsed = now - self.window_start;
         if elapsed >= WINDOW {
             // A much longer window means that the thread has been idle in between.
             let is_busy = self.messages >= BUSY_MESSAGES && elapsed < WINDOW * 2;
             self.interval = is_busy.then(|| {
                 let messages = u32::try_from(self.messages).unwrap_or(u32::MAX);
-                (elapsed * BATCH_MESSAGES / messages).clamp(INTERVAL_MIN, INTERVAL_MAX)
+                let batch = (BATCH_MESSAGES * u32::from(shards)).min(BATCH_MESSAGES_MAX);
+                (elapsed * batch / messages).clamp(INTERVAL_MIN, INTERVAL_MAX)
             });
             self.window_start = now;
             self.messages = 0;
@@ -139,14 +143,15 @@ pub(super) fn after_turn() {
 
 /// Sleeps for the rest of the interval if the thread is busy. Its runtime calls this when
 /// no task can run. A tokio timer would not do, because each packet ends the runtime's own wait.
-pub(crate) fn before_park() {
+/// `shards` is the number of shards that the thread runs, if it runs any.
+pub(crate) fn before_park(shards: u16) {
     // The runtime does not wait if a task has been woken, and calls this again after the burst.
     if start_burst() {
         return;
     }
 
     let mut coalescer = COALESCER.get();
-    let pause = coalescer.next_pause(Instant::now());
+    let pause = coalescer.next_pause(shards, Instant::now());
     COALESCER.set(coalescer);
     if !pause.is_zero() {
         std::thread::sleep(pause);
@@ -163,7 +168,7 @@ mod tests {
         let mut coalescer = Coalescer::new(start);
         let mut pause = |messages, at| {
             coalescer.messages += messages;
-            coalescer.next_pause(start + at)
+            coalescer.next_pause(1, start + at)
         };
         let (zero, work) = (Duration::ZERO, INTERVAL_MAX / 4);
         assert_eq!(pause(BUSY_MESSAGES - 1, WINDOW), zero);
@@ -181,6 +186,18 @@ mod tests {
     }
 
     #[test]
+    fn interval_grows_with_the_shards_until_a_turn_is_full() {
+        let interval = |shards| {
+            let start = Instant::now();
+            let mut coalescer = Coalescer::new(start);
+            coalescer.messages = 800;
+            coalescer.next_pause(shards, start + WINDOW);
+            coalescer.interval.unwrap().as_millis()
+        };
+        assert_eq!([1, 2, 8].map(interval), [2, 4, 4]);
+    }
+
+    #[test]
     fn datagrams_are_held_until_the_thread_is_idle_or_an_interval_has_passed() {
         let cx = Context::from_waker(Waker::noop());
         let now = Instant::now();
@@ -195,7 +212,7 @@ mod tests {
 
         hold_since(now + Duration::from_hours(1));
         assert!(poll_burst(&cx).is_pending());
-        before_park();
+        before_park(1);
         assert!(poll_burst(&cx).is_ready() && HOLDERS.with_borrow(Vec::is_empty));
 
         hold_since(now.checked_sub(INTERVAL_MAX).unwrap());

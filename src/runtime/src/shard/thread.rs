@@ -33,14 +33,14 @@ struct IdleThread {
 }
 
 impl IdleThread {
-    fn start(name: String, placement: &Arc<Placement>) -> io::Result<Self> {
+    fn start(name: String, shards: u16, placement: &Arc<Placement>) -> io::Result<Self> {
         let (parking, waking) = (placement.clone(), placement.clone());
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_io()
             .enable_time()
             .on_thread_park(move || {
                 parking.update();
-                coalescing::before_park();
+                coalescing::before_park(shards);
             })
             .on_thread_unpark(move || waking.on_wake_up())
             .build()?;
@@ -105,12 +105,12 @@ pub(crate) struct ShardThread {
 /// Starts the shared thread and one thread per shard.
 pub(crate) fn start(shards: u16, clock: Clock) -> io::Result<(SharedThread, Vec<ShardThread>)> {
     let placement = Arc::new(Placement::new(shards, clock));
-    let shared = IdleThread::start("callring-shared".into(), &placement)?;
+    let shared = IdleThread::start("callring-shared".into(), shards, &placement)?;
     let (keeps_shared_running, running_shards) = mpsc::channel(1);
     let call_log = CallLog::open(shards);
 
     let start_own = |shard| {
-        let thread = IdleThread::start(format!("callring-{shard}"), &placement)?;
+        let thread = IdleThread::start(format!("callring-{shard}"), 1, &placement)?;
         let runtimes = ShardRuntimes {
             shared: shared.runtime.clone(),
             own: thread.runtime.clone(),
