@@ -507,8 +507,8 @@ fn check_draining(observed: &Observations<'_>, report: &mut Report) {
             "draining",
             name,
             format!(
-                "{name}: draining{remaining}, handing its calls over to other members; to cancel, \
-                 run `callring undrain` there"
+                "{name}: draining{remaining}, handing its calls over to other members; unless it \
+                 is stopping, `callring undrain` there cancels that"
             ),
         );
     }
