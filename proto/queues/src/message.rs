@@ -98,6 +98,8 @@ pub(crate) struct AgentFact {
 /// The state of an agent's leg in any call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Activity {
+    /// Its phone has not responded to an INVITE that has been cancelled, and may yet ring briefly.
+    Unresponsive,
     /// Its phone rings.
     Ringing,
     /// It has answered, or has placed the call.

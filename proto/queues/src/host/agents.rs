@@ -54,6 +54,10 @@ struct AgentRecord {
 impl AgentRecord {
     fn state(&self, now: Instant) -> AgentState {
         let activity = self.activities.values().copied().max();
+        // A phone that is known to be dead does not count as ringing until its INVITE expires.
+        let activity =
+            activity.filter(|activity| *activity != Activity::Unresponsive || self.failures == 0);
+
         if self.talking_tickets > 0 || activity == Some(Activity::Talking) {
             AgentState::Talking
         } else if self.ringing_tickets > 0 || activity.is_some() {

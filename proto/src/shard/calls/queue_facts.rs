@@ -84,6 +84,11 @@ fn report_agents(
         });
 
         let activity = match (dialog.orientation, dialog.stage) {
+            (DialogRole::Uac, DialogState::Early)
+                if leg.is_cancelled() && dialog.remote_tag.is_empty() =>
+            {
+                Activity::Unresponsive
+            }
             (DialogRole::Uac, DialogState::Early) => Activity::Ringing,
             _ => Activity::Talking,
         };
