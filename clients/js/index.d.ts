@@ -167,7 +167,7 @@ export interface Conference {
   participants?: { call: string, leg: string, muted: boolean, hold: boolean, bot: boolean, coach: { call: string, leg: string } | null }[]
 }
 
-export type AgentState = 'available' | 'ringing' | 'talking' | 'wrapping_up' | 'paused' | 'unreachable'
+export type AgentState = 'available' | 'ringing' | 'talking' | 'wrapping_up' | 'paused' | 'unreachable' | 'logged_out'
 
 /** A queue, as a list of queues has it. */
 export interface Queue {

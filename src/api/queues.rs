@@ -33,8 +33,10 @@ struct LoginBody {
 fn queue_of(app: &RemoteApp, name: PathParam) -> Result<QueueName, HttpError> {
     let Path(name) = name.map_err(|error| bad_request(error.body_text()))?;
     // No caller could enter another queue of an application without code.
-    let only = app.config.listed_agents().filter(|_| app.config.is_agent());
-    if let Some(only) = only.filter(|only| only.queue.name != name) {
+    if let Some(only) = app.config.listed_agents()
+        && only.is_only_queue
+        && only.queue.name != name
+    {
         let reason = format!("the application has only the queue {:?}", only.queue.name);
         return Err(not_found(reason));
     }

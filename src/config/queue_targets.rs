@@ -1,9 +1,12 @@
-//! Checks the agents and the overflow of each configured queue against `dial_to` and the routes.
+//! Checks the agents and the overflow of each configured queue against `dial_to`, the routes and
+//! the users file.
 
+use std::cell::LazyCell;
 use std::sync::Arc;
 
 use callring_apps::remote::Remote;
-use callring_proto::app::App as _;
+use callring_proto::app::{App as _, Users};
+use callring_proto::sip::registrar::proxied::is_proxied;
 use callring_runtime::config_reader::Validator;
 use callring_webhooks::config::RawRemote;
 use callring_webhooks::queue;
@@ -12,6 +15,14 @@ use super::app::AppConfig;
 use super::routing::check_registered_domain;
 
 pub(super) fn validate(check: &mut Validator, tables: &[RawRemote], app: &AppConfig) {
+    let users = LazyCell::new(|| all_users(app));
+    let is_unknown = |user: &str| match (&*users, user.rsplit_once('@')) {
+        (Some(users), Some((name, domain))) if !is_proxied(user) => {
+            users.get(name, &domain.to_ascii_lowercase()).is_none()
+        }
+        _ => false,
+    };
+
     for (raw, config) in tables.iter().zip(&app.remotes) {
         if config.listed_agents().is_some() {
             let remote = Remote::new(config.settings.clone(), Arc::new(app.dial_plan()));
@@ -19,8 +30,16 @@ pub(super) fn validate(check: &mut Validator, tables: &[RawRemote], app: &AppCon
                 check_registered_domain(app, target)?;
                 queue::check_target(target, |order| remote.check_originate(order))
             });
+            queue::check_users(check, raw, config, is_unknown);
         }
     }
+}
+
+/// Returns the users, if a readable file has all of them. The start-up check reports one that is
+/// not readable.
+fn all_users(app: &AppConfig) -> Option<Users> {
+    let file = app.users.as_ref();
+    file.filter(|file| file.urls.users.is_none())?.read().ok()
 }
 
 #[cfg(test)]

@@ -116,7 +116,7 @@ pub struct QueueTotals {
 pub struct QueueDetail {
     /// The queue.
     pub queue: QueueStatus,
-    /// The agents that are logged in or paused.
+    /// The agents that are logged in or paused, and then the listed ones that have logged out.
     pub agents: Vec<AgentStatus>,
     /// The selected callers, in the order in which they will be served.
     pub callers: Vec<CallerStatus>,
@@ -149,17 +149,20 @@ pub enum AgentState {
     Paused,
     /// It has no registered phone, or its phone has not responded.
     Unreachable,
+    /// The queue's settings list it, and it has logged out.
+    LoggedOut,
 }
 
 impl AgentState {
     /// Every state.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::Available,
         Self::Ringing,
         Self::Talking,
         Self::WrappingUp,
         Self::Paused,
         Self::Unreachable,
+        Self::LoggedOut,
     ];
 
     /// Returns its name in JSON and in metrics.
@@ -172,6 +175,7 @@ impl AgentState {
             Self::WrappingUp => "wrapping_up",
             Self::Paused => "paused",
             Self::Unreachable => "unreachable",
+            Self::LoggedOut => "logged_out",
         }
     }
 }

@@ -6,9 +6,11 @@ use super::{Observations, Report};
 
 /// Returns whether callers wait, and no agent will become free without a login or a registration.
 fn is_unattended(queue: &QueueStatus) -> bool {
-    let has_active_agent = queue.agents.iter().any(|(state, count)| {
-        *count > 0 && !matches!(state, AgentState::Paused | AgentState::Unreachable)
-    });
+    use AgentState::{LoggedOut, Paused, Unreachable};
+
+    let mut states = queue.agents.iter().filter(|(_, count)| *count > 0);
+    let has_active_agent =
+        states.any(|(state, _)| !matches!(state, Paused | Unreachable | LoggedOut));
     queue.callers > 0 && queue.takers == 0 && !has_active_agent
 }
 
@@ -52,6 +54,7 @@ mod tests {
     #[test]
     fn only_callers_without_an_active_agent_are_reported() {
         assert!(is_reported(1, &[]));
+        assert!(is_reported(1, &[AgentState::LoggedOut]));
         assert!(is_reported(
             1,
             &[AgentState::Paused, AgentState::Unreachable]

@@ -32,7 +32,7 @@ function agentCounts({ agent_counts }) {
 /** @param {Agent} agent */
 function agentState({ state }) {
   if (state === 'unreachable') return badge('down', state)
-  return badge(state === 'paused' ? '' : 'ok', stateName(state))
+  return badge(['paused', 'logged_out'].includes(state) ? '' : 'ok', stateName(state))
 }
 
 /** @param {QueueDetail} queue */

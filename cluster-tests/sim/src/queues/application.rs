@@ -76,6 +76,7 @@ pub(super) fn apps() -> Apps {
         queue: queue_name(SUPPORT),
         agents: SUPPORT_AGENTS.map(agent).into(),
         max: CALLERS_MAX,
+        is_only_queue: false,
     };
     let settings = Webhook::settings(MediaEngine::Absent);
     let remote = Remote::new(settings, Arc::new(plan)).listed_agents(Some(listed));

@@ -42,6 +42,8 @@ pub struct ListedAgents {
     pub agents: Vec<Agent>,
     /// Its limit of callers.
     pub max: u32,
+    /// Whether the application puts all its callers into this queue.
+    pub is_only_queue: bool,
 }
 
 /// A time in milliseconds. Unlike an [`Instant`], it can precede the start of this node.

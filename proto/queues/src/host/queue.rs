@@ -134,6 +134,14 @@ impl Queue {
         self.interval_start = stamp(now, 0);
     }
 
+    /// Returns the listed agents that have logged out.
+    pub(super) fn logged_out(&self) -> impl Iterator<Item = &Agent> {
+        let configured = self.configured.iter().flatten();
+        let listed = configured.chain(&self.listed_by_caller);
+        let absent = listed.filter(|agent| !self.members.contains_key(&agent.identity));
+        BTreeMap::from_iter(absent.map(|agent| (&agent.identity, agent))).into_values()
+    }
+
     fn update_members(&mut self, name: &QueueName, agents: &mut Agents) {
         let before = std::mem::take(&mut self.members);
         let listed = self
@@ -176,6 +184,9 @@ pub(super) struct QueueTable {
     occupied: BTreeSet<QueueName>,
     /// The queues in which an assignment may have become possible.
     marked: BTreeSet<QueueName>,
+    /// The configured agents of each application that has only one queue. They also serve the
+    /// callers that still wait under an earlier name of that queue.
+    agents_of_apps: BTreeMap<String, Vec<Agent>>,
 }
 
 impl QueueTable {
@@ -265,24 +276,40 @@ impl QueueTable {
 
     /// Adopts the limit and the agents of a caller, unless a later one has entered.
     pub(super) fn on_caller(&mut self, caller: &Caller, entered: Stamp, agents: &mut Agents) {
-        let queue = self.entry(&caller.queue);
+        let queue = self.queues.entry(caller.queue.clone()).or_default();
         let is_latest = entered >= queue.used_at || queue.usual_max.is_none();
         if is_latest {
             queue.used_at = entered;
             queue.usual_max = Some(caller.max);
         }
 
-        let has_other_agents = !caller.agents.is_empty() && caller.agents != queue.listed_by_caller;
+        let inherited = self.agents_of_apps.get(&caller.queue.app);
+        let inherited = inherited.filter(|_| queue.configured.is_none());
+        let listed = inherited.unwrap_or(&caller.agents);
+        let has_other_agents = !listed.is_empty() && *listed != queue.listed_by_caller;
         if has_other_agents && (is_latest || queue.listed_by_caller.is_empty()) {
-            queue.listed_by_caller.clone_from(&caller.agents);
+            queue.listed_by_caller.clone_from(listed);
             queue.update_members(&caller.queue, agents);
         }
     }
 
     pub(super) fn configure(&mut self, listed: &[ListedAgents], agents: &mut Agents) {
+        let only_queues = listed.iter().filter(|listed| listed.is_only_queue);
+        self.agents_of_apps = only_queues
+            .map(|listed| (listed.queue.app.clone(), listed.agents.clone()))
+            .collect();
+
         for (name, queue) in &mut self.queues {
             let is_listed = listed.iter().any(|listed| listed.queue == *name);
-            if !is_listed && queue.configured.take().is_some() {
+            let inherited = self.agents_of_apps.get(&name.app);
+            if let Some(inherited) = inherited {
+                queue.listed_by_caller = if is_listed {
+                    Vec::new()
+                } else {
+                    inherited.clone()
+                };
+            }
+            if !is_listed && (queue.configured.take().is_some() || inherited.is_some()) {
                 queue.update_members(name, agents);
             }
         }

@@ -176,7 +176,12 @@ impl Host {
                 idle_s: self.agents.idle_s(identity, now),
             }
         });
-        agents.collect()
+        let logged_out = queue.logged_out().map(|agent| AgentStatus {
+            agent: agent.target.clone(),
+            state: AgentState::LoggedOut,
+            idle_s: None,
+        });
+        agents.chain(logged_out).collect()
     }
 
     fn status(&self, name: &QueueName, queue: &Queue, now: Instant) -> QueueStatus {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use callring_apps::remote::agent_of;
-use callring_proto::app::BoxError;
+use callring_proto::app::{BoxError, Callee};
 use callring_proto::queues::limits::{AGENTS_MAX, CALLERS_MAX};
 use callring_proto::queues::{Agent, ListedAgents, QueueName};
 use callring_runtime::config_reader::keys::{Json, Key, Reload, Sharing, declare_keys};
@@ -60,7 +60,8 @@ pub(crate) fn validate(
     app: &RemoteConfig,
 ) -> Option<QueueConfig> {
     let given = QUEUE.given(raw)?;
-    if app.urls.is_empty() && app.twiml.is_none() {
+    let is_built_in = app.urls.is_empty() && app.twiml.is_none();
+    if is_built_in {
         check_built_in(check, given, app);
     } else if let Some(key) = first_given(given, &RESPONDER_KEYS) {
         let text = format!(
@@ -70,9 +71,11 @@ pub(crate) fn validate(
         check.warn(given, text);
     }
 
-    parse(&given.value, app.settings.name, app.tts_url.is_some())
+    let mut config = parse(&given.value, app.settings.name, app.tts_url.is_some())
         .inspect_err(|reason| check.error(given, reason))
-        .ok()
+        .ok()?;
+    config.listed.is_only_queue = is_built_in;
+    Some(config)
 }
 
 fn first_given(given: &Sourced<Value>, keys: &[&'static str]) -> Option<&'static str> {
@@ -112,18 +115,43 @@ pub fn check_targets(
     app: &RemoteConfig,
     check_target: impl Fn(&str) -> Result<(), String>,
 ) {
-    let (Some(given), Some(queue)) = (QUEUE.given(raw), &app.queue) else {
-        return;
-    };
-
-    let agents = queue.listed.agents.iter();
-    let agents = agents.map(|agent| ("agents", &agent.target));
-    let overflow = queue.responder.overflow.iter();
-    for (key, target) in agents.chain(overflow.map(|target| ("overflow", target))) {
+    for (given, key, target) in targets(raw, app) {
         if let Err(reason) = check_target(target) {
             check.error(given, format!("{key}: {reason}"));
         }
     }
+}
+
+/// Warns of the agents and the overflow targets that are unknown users. That is no error, because
+/// the users file can change while the node runs.
+pub fn check_users(
+    check: &mut Validator,
+    raw: &RawRemote,
+    app: &RemoteConfig,
+    is_unknown: impl Fn(&str) -> bool,
+) {
+    for (given, key, target) in targets(raw, app) {
+        if let Some(callee) = Callee::of(target).filter(|callee| is_unknown(callee.user)) {
+            let text = format!("{key}: the users file has no user {}", callee.user);
+            check.warn(given, text);
+        }
+    }
+}
+
+/// Returns the targets of an application's queue, each with its table and its key.
+fn targets<'a>(
+    raw: &'a RawRemote,
+    app: &'a RemoteConfig,
+) -> Vec<(&'a Sourced<Value>, &'static str, &'a String)> {
+    let (Some(given), Some(queue)) = (QUEUE.given(raw), &app.queue) else {
+        return Vec::new();
+    };
+
+    let agents = queue.listed.agents.iter();
+    let agents = agents.map(|agent| (given, "agents", &agent.target));
+    let overflow = queue.responder.overflow.iter();
+    let overflow = overflow.map(|target| (given, "overflow", target));
+    agents.chain(overflow).collect()
 }
 
 /// Checks a target of a queue with the check for an outbound call to it.
@@ -165,6 +193,7 @@ pub(super) fn parse(given: &Value, app: &str, can_speak: bool) -> Result<QueueCo
             max: max
                 .and_then(|max| max.try_into().ok())
                 .unwrap_or(CALLERS_MAX),
+            is_only_queue: false,
         },
         responder: Responder {
             arguments: Value::Object(table),

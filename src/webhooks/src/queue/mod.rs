@@ -7,4 +7,4 @@ mod responder;
 mod tests;
 
 pub(crate) use self::config::{KEYS, QUEUE, QueueConfig, validate};
-pub use self::config::{check_target, check_targets};
+pub use self::config::{check_target, check_targets, check_users};
