@@ -303,7 +303,7 @@ pub struct Call {
     pub epoch: u32,
     /// The number of state changes.
     pub version: u64,
-    /// `early`, `answered`, `confirmed`, `legless` or `ending`.
+    /// `queued`, `early`, `answered`, `confirmed`, `legless` or `ending`.
     pub state: callring_proto::io::CallState,
     /// The application that runs it.
     pub app: String,

@@ -76,7 +76,7 @@ pub(super) fn call_row(view: &View, call: &CallSummary, streams: Option<Vec<Stre
             .collect(),
         epoch: call.epoch,
         version: call.version,
-        state: call.state,
+        state: call.shown_state(),
         app: call.app.clone(),
         legs: call.legs,
         age_s: call.age_s,

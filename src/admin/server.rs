@@ -384,7 +384,9 @@ async fn calls(handler: Handler, mut params: Params) -> JsonResult<CallsResponse
         .take("state")
         .map(|state| serde_json::from_value(Value::String(state)))
         .transpose()
-        .map_err(|_| bad_request("state must be early, answered, confirmed, legless or ending"))?;
+        .map_err(|_| {
+            bad_request("state must be queued, early, answered, confirmed, legless or ending")
+        })?;
 
     let running = params
         .take("running")
@@ -393,7 +395,6 @@ async fn calls(handler: Handler, mut params: Params) -> JsonResult<CallsResponse
 
     let filter = CallFilter {
         limit,
-        state,
         running,
         number: params.take("number"),
         owner: params.take("owner").map(|name| NodeId::of(&name)),
@@ -402,7 +403,7 @@ async fn calls(handler: Handler, mut params: Params) -> JsonResult<CallsResponse
         peer: params.take("peer"),
         call_id: params.take("call_id"),
         app_version: params.take("app_version"),
-        ..CallFilter::default()
+        ..state.map_or_default(CallFilter::in_state)
     };
 
     params.finish()?;

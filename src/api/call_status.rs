@@ -14,7 +14,7 @@ use callring_runtime::http::server::tokens::Right;
 use callring_runtime::http::server::{HttpError, PathParam, not_found, parse_path_key};
 use callring_runtime::node::{Node, coverage};
 use callring_webhooks::RemoteApp;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use super::Api;
 use super::auth::ApiClient;
@@ -23,29 +23,10 @@ use crate::admin::api::{Call, CallResponse};
 use crate::admin::{AdminHandler, NodeInfo, no_such_call};
 
 #[derive(Serialize)]
-#[serde(rename_all = "lowercase")]
-enum Status {
-    /// The call waits for its trunk.
-    Queued,
-    #[serde(untagged)]
-    Other(CallState),
-}
-
-/// Returns whether the application's state of a call shows that it waits for its trunk.
-pub(super) fn is_queued(app_state: &str) -> bool {
-    #[derive(Deserialize)]
-    struct Pacing {
-        is_queued: bool,
-    }
-
-    serde_json::from_str(app_state).is_ok_and(|Pacing { is_queued }| is_queued)
-}
-
-#[derive(Serialize)]
 pub(super) struct CallStatus {
     call: String,
     app: String,
-    status: Status,
+    status: CallState,
     from: String,
     to: String,
     age_s: u64,
@@ -55,15 +36,11 @@ pub(super) struct CallStatus {
 }
 
 impl CallStatus {
-    pub(super) fn new(call: Call, is_queued: bool, snapshot: Option<CallSnapshot>) -> Self {
+    pub(super) fn new(call: Call, snapshot: Option<CallSnapshot>) -> Self {
         Self {
             call: call.key,
             app: call.app,
-            status: if is_queued {
-                Status::Queued
-            } else {
-                Status::Other(call.state)
-            },
+            status: call.state,
             from: call.from,
             to: call.to,
             age_s: call.age_s,
@@ -126,6 +103,6 @@ pub(super) async fn get(
         snapshot.state = None;
     }
 
-    let status = CallStatus::new(found.call, is_queued(&found.app_state), snapshot);
+    let status = CallStatus::new(found.call, snapshot);
     Ok(Json(status).into_response())
 }

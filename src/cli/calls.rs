@@ -22,7 +22,7 @@ pub(super) struct CallsArgs {
     #[arg(long, value_name = "NAME")]
     owner: Option<String>,
     /// Only calls in this state
-    #[arg(long, value_parser = ["early", "answered", "confirmed", "legless", "ending"])]
+    #[arg(long, value_parser = ["queued", "early", "answered", "confirmed", "legless", "ending"])]
     state: Option<String>,
     /// Only calls whose From URI contains this text
     #[arg(long, value_name = "TEXT")]
@@ -145,6 +145,7 @@ fn party(uri: &str) -> &str {
 /// Returns the display name of a call state.
 pub(super) const fn state(state: CallState) -> &'static str {
     match state {
+        CallState::Queued => "queued",
         CallState::Early => "early",
         CallState::Answered => "answered",
         CallState::Confirmed => "confirmed",

@@ -288,19 +288,29 @@ fn render_live_call(response: &CallResponse) -> String {
     )
 }
 
+/// Returns whether an entry may have the call's parties in the opposite order, as a probe of the
+/// caller and a rejected request of the callee do.
+fn may_be_reversed(entry: &Entry) -> bool {
+    match &entry.what {
+        EntryKind::Message(sip) => sip.title == "OPTIONS",
+        EntryKind::End(end) => end.method.is_some(),
+        EntryKind::Step(_) | EntryKind::Event(_) => false,
+    }
+}
+
 /// Returns the line above a call's entries, with its key and, if known, its parties and date.
 fn heading(call: &TracedCall, live: Option<&CallResponse>) -> String {
     let mut line = call.key.to_string();
 
-    // A probe of the caller has the parties in the opposite order.
-    let is_probe =
-        |entry: &&Entry| matches!(&entry.what, EntryKind::Message(sip) if sip.title == "OPTIONS");
-    let (probes, others): (Vec<_>, Vec<_>) = call.entries.iter().partition(is_probe);
-    let parties_in = |entries: Vec<_>| entries.into_iter().find_map(Entry::parties);
+    let parties_in = |entries: Vec<_>| {
+        let (_, [from, to]) = entries.into_iter().find_map(Entry::parties)?;
+        Some((from, to))
+    };
+    let entries = call.entries.iter();
+    let (doubtful, others): (Vec<_>, Vec<_>) = entries.partition(|entry| may_be_reversed(entry));
     let parties = parties_in(others)
-        .map(|(_, [from, to])| (from, to))
         .or(live.map(|response| (&response.call.from, &response.call.to)))
-        .or_else(|| parties_in(probes).map(|(_, [from, to])| (from, to)));
+        .or_else(|| parties_in(doubtful));
     if let Some((from, to)) = parties {
         line += &format!("  {} -> {}", escape_controls(from), escape_controls(to));
     }
@@ -483,6 +493,57 @@ fn follow(
             if !ladder.print_call(&call)? {
                 return Ok(());
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn end(parties: [&str; 2], method: Option<&str>) -> Value {
+        let end = End {
+            parties: parties.map(str::to_owned),
+            method: method.map(str::to_owned),
+            ..End::default()
+        };
+        json!({"end": end})
+    }
+
+    fn heading_of(kinds: &[&Value]) -> String {
+        let key = CallId {
+            position: 1,
+            nonce: 1,
+        };
+        let entry = |kind: &&Value| Entry {
+            at_us: 0,
+            member: "n1".into(),
+            boot: 0,
+            serial: 0,
+            key,
+            what: serde_json::from_value((*kind).clone()).unwrap(),
+        };
+        let call = TracedCall {
+            key: key.to_string(),
+            entries: kinds.iter().map(entry).collect(),
+            errors: Vec::new(),
+        };
+        heading(&call, None)
+    }
+
+    #[test]
+    fn heading_has_the_parties_in_the_order_of_the_call() {
+        let probe = json!({"message": {
+            "sent": true, "transport": "udp", "local": "192.0.2.1:5060", "remote": "192.0.2.2:5060",
+            "call_id": "c", "title": "OPTIONS", "begins": ["b", "a"], "sip": {"text": ""},
+        }});
+        let rejected = end(["b", "a"], Some("BYE"));
+
+        for earlier in [&probe, &rejected] {
+            assert!(heading_of(&[earlier, &end(["a", "b"], None)]).contains(" a -> b "));
+            assert!(heading_of(&[earlier]).contains(" b -> a "));
         }
     }
 }

@@ -76,6 +76,11 @@ fn request(url: &str, token: &str, line: &str) -> (u16, String) {
     (status.parse().unwrap(), body.to_owned())
 }
 
+/// Returns a line of the users file.
+fn user(name: &str) -> String {
+    format!("{name}:example.com:b1726872c344b6dc8365b774f8fd6412\n")
+}
+
 /// A node with the applications `helpdesk` and `sales`, and a trunk of one channel.
 struct CallCentre {
     _node: Process,
@@ -102,7 +107,6 @@ impl CallCentre {
                  sales {SALES} sales call,read\n"
             ),
         );
-        let user = |name| format!("{name}:example.com:b1726872c344b6dc8365b774f8fd6412\n");
         site.write("users", ["201", "202", "900"].map(user).concat());
         let node = site.start(&format!(
             r#"
@@ -228,6 +232,61 @@ fn api_changes_logins_within_the_rights_of_its_token() {
 }
 
 #[test]
+fn application_without_code_has_no_other_queue() {
+    let site = Site::new();
+    site.write("api", format!("crm {CRM} support call,read\n"));
+    // No call is made, so nothing has to listen as the engine.
+    let engine = TcpListener::bind("127.0.0.1:0").unwrap();
+    let engine = engine.local_addr().unwrap();
+    let node = site.start(&format!(
+        r#"
+        sip.listener = [{{ listen = "udp://127.0.0.1:0" }}]
+        api = {{ listen = "127.0.0.1:0", token_file = "api" }}
+        media = [{{ ng = "{engine}", ng_tcp = "{engine}" }}]
+        [app.support.queue]
+        "#
+    ));
+    let line = node.line();
+    let api = line.split_once(" api=").unwrap().1;
+
+    let agent = "sip:ann@127.0.0.2";
+    let (status, body) = request(api, CRM, &login("suport", agent, "paused"));
+    assert_eq!(status, 404, "{body}");
+    assert_contains(&body, r#"has only the queue \"support\""#);
+    wait_for(
+        || match request(api, CRM, &login("support", agent, "paused")) {
+            (200, _) => Ok(()),
+            (_, body) => Err(body),
+        },
+    );
+}
+
+#[test]
+fn check_warns_of_an_agent_that_the_users_file_lacks() {
+    let site = Site::new();
+    site.write("users", user("201"));
+    let check = |directory: &str| {
+        site.check(&format!(
+            r#"
+            sip.listener = [{{ listen = "udp://127.0.0.1:0" }}]
+            registrar = {{ users = "users", domains = ["example.com"]{directory} }}
+            [app.helpdesk]
+            url = "http://127.0.0.1:9/"
+            queue.agents = ["registered:201@Example.com", "registered:220@example.com"]
+            "#
+        ))
+    };
+
+    let (code, warnings) = check("");
+    assert_eq!(code, Some(0), "{warnings}");
+    assert_contains(&warnings, "agents: the users file has no user 220@example");
+    assert!(!warnings.contains("no user 201"), "{warnings}");
+
+    let (_, warnings) = check(r#", url = "http://127.0.0.1:9/user""#);
+    assert!(!warnings.contains("has no user"), "{warnings}");
+}
+
+#[test]
 fn command_line_finds_the_queue_and_changes_logins() {
     let centre = CallCentre::start();
     assert_eq!(
@@ -242,7 +301,13 @@ fn command_line_finds_the_queue_and_changes_logins() {
     assert_contains(&refused.unwrap_err(), "read-only");
     centre.run("queues logout support 201@example.com");
     let shown: Value = centre.run("queues show support --json").parse().unwrap();
-    assert_eq!(shown["agents"], json!([]));
+    assert_eq!(shown["agents"][0]["state"], "logged_out");
+    assert_contains(&centre.run("queues"), "support helpdesk 0 - - 0 0 0 0 0");
+
+    // Only a listed agent is shown after its logout.
+    centre.run("queues login support 202@example.com");
+    centre.run("queues logout support 202@example.com");
+    assert!(!centre.run("queues show support").contains("202@"));
 
     centre.run("queues login support 900@example.com --app sales");
     for (line, error) in [
@@ -290,8 +355,9 @@ fn waiting_caller_is_shown_until_an_agent_logs_in() {
 #[test]
 fn paced_call_is_queued_and_can_be_cancelled() {
     let centre = CallCentre::start();
+    let callee = format!("sip:ann@{}", centre.phone.local());
     let originate = || {
-        let body = json!({"to": format!("sip:ann@{}", centre.phone.local())});
+        let body = json!({"from": "sip:100@example.com", "to": callee});
         let accepted = centre.api(CRM, &format!("POST /v1/calls {body}"), 202);
         format!("/v1/calls/{}", accepted["call"].as_str().unwrap())
     };
@@ -310,6 +376,16 @@ fn paced_call_is_queued_and_can_be_cancelled() {
     });
     assert_contains(&centre.metrics(), r#"peer_waiting_calls{peer="carrier"} 2"#);
 
+    let listed = centre.run("calls --state queued");
+    assert_eq!(listed.matches(" queued ").count(), 2, "{listed}");
+    assert_eq!(centre.run("calls --state legless --json"), "[]");
+
+    let parties = format!("sip:100@example.com -> {callee} ");
+    let why = |path: &str| centre.run(&path.replace("/v1/calls/", "why "));
+    assert_contains(&why(&first), &parties);
+    assert_contains(&why(&second), &parties);
+    assert_contains(&why(&second), "it is queued");
+
     centre.api(WALLBOARD, &format!("DELETE {second}"), 403);
     centre.api(SALES, &format!("DELETE {second}"), 404);
     centre.api(CRM, "DELETE /v1/calls/2", 400);
@@ -317,4 +393,13 @@ fn paced_call_is_queued_and_can_be_cancelled() {
     centre.api(CRM, &format!("DELETE {first}"), 202);
     // The trunk has one channel, so this shows that both earlier calls have ended.
     centre.wait_until(&third, |call| call["status"] == "confirmed");
+
+    let ended = wait_for(|| {
+        let text = why(&second);
+        text.contains("ended the call")
+            .then(|| text.clone())
+            .ok_or(text)
+    });
+    assert_contains(&ended, &parties);
+    assert_contains(&centre.run("why --to ann"), &second["/v1/calls/".len()..]);
 }

@@ -282,7 +282,8 @@ impl App for Remote {
     }
 
     fn waiting_dial(&self, state: &State) -> Option<WaitingDial> {
-        state.parties.iter().find_map(pacing::waiting_dial)
+        let mut parties = state.parties.iter();
+        parties.find_map(|party| pacing::waiting_dial(party, &self.settings))
     }
 
     fn configured_queue(&self) -> Option<&ListedAgents> {

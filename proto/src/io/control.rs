@@ -106,8 +106,11 @@ pub struct CallFilter {
     pub app: Option<String>,
     /// Only calls that this node owns.
     pub owner: Option<NodeId>,
-    /// Only calls in this state.
+    /// Only calls with this [`CallSummary::state`]. See [`Self::in_state`].
     pub state: Option<CallState>,
+    /// The [`CallSummary::is_queued`] of those calls.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_queued: bool,
     /// Only calls whose From URI contains this.
     pub from: Option<String>,
     /// Only calls whose To URI contains this.
@@ -137,6 +140,17 @@ pub struct CallFilter {
 }
 
 impl CallFilter {
+    /// Returns the filter for the calls with this [`CallSummary::shown_state`].
+    #[must_use]
+    pub fn in_state(state: CallState) -> Self {
+        let is_queued = state == CallState::Queued;
+        Self {
+            state: Some(if is_queued { CallState::Legless } else { state }),
+            is_queued,
+            ..Self::default()
+        }
+    }
+
     /// Returns whether the filter may need a full scan of the calls. A Call-ID is looked up
     /// directly.
     #[must_use]
@@ -158,6 +172,7 @@ impl CallFilter {
             text.as_ref().is_none_or(|text| uri.contains(text.as_str()))
         };
         let of_peer = |peer: &String| call.peers.contains(peer);
+        let has_state = |state| state == call.state && self.is_queued == call.is_queued;
         let has_number = |text: &String| {
             let search = NumberSearch::new(text);
             search.matches(&call.from) || search.matches(&call.to)
@@ -165,7 +180,7 @@ impl CallFilter {
         self.owner.is_none_or(|owner| owner == call.owner.node)
             && !(self.running && call.state == CallState::Ending)
             && self.number.as_ref().is_none_or(has_number)
-            && self.state.is_none_or(|state| state == call.state)
+            && self.state.is_none_or(has_state)
             && self.older_s.is_none_or(|age| call.age_s >= age)
             && within(&self.from, &call.from)
             && within(&self.to, &call.to)
@@ -237,6 +252,9 @@ pub enum CallState {
     Legless,
     /// The call has ended. Its tombstone prevents a stale replica from restoring it.
     Ending,
+    /// The call waits for its trunk. Release 0.1.2 cannot read this variant, so members exchange it
+    /// as `Legless` with [`CallSummary::is_queued`].
+    Queued,
 }
 
 /// One line of `callring calls`.
@@ -254,8 +272,11 @@ pub struct CallSummary {
     pub epoch: u32,
     /// Changes of state so far.
     pub version: Version,
-    /// The call's state.
+    /// The call's state. See [`Self::shown_state`].
     pub state: CallState,
+    /// Whether the call is legless because it waits for its trunk.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_queued: bool,
     /// The application that runs it.
     pub app: String,
     /// The number of dialogs.
@@ -280,6 +301,18 @@ pub struct CallSummary {
     /// See [`callring_app::App::version`].
     #[serde(default)]
     pub app_version: Option<String>,
+}
+
+impl CallSummary {
+    /// Returns the state that users see.
+    #[must_use]
+    pub const fn shown_state(&self) -> CallState {
+        if self.is_queued {
+            CallState::Queued
+        } else {
+            self.state
+        }
+    }
 }
 
 /// The details of one call, as `callring call KEY` shows them.

@@ -61,6 +61,7 @@ fn call(nonce: u64, owner: &str, epoch: u32, age_s: u64) -> CallSummary {
         epoch,
         version: 3,
         state: CallState::Confirmed,
+        is_queued: false,
         app: "answer".into(),
         legs: 1,
         age_s,

@@ -54,7 +54,7 @@ async def call_status(site):
         found = await get(node, key)
         assert found == {**found, **expected, "state": {"step": 1}, "pending": None}, found
         fields = documented["application/json"]["schema"]["properties"]
-        assert found.keys() == fields.keys() - {"bridged", "is_queued", "uploading"}
+        assert found.keys() == fields.keys() - {"bridged", "uploading"}
     found = await get(node, key, "r" + TOKEN)
     assert found["legs"] == expected["legs"] and "state" not in found, found
     requests = (key, "b" + TOKEN), ("1" * 32, TOKEN), ("x", TOKEN), (key, "")

@@ -1,12 +1,13 @@
 //! Lets the first party of an originated call wait for a free channel of a trunk (QUEUES.md Q7).
 
 use callring_app::queues::{Assignment, Instruction, Order, Role, WaitingDial};
-use callring_app::{Command, EndedBy, PeerTable, Reason};
+use callring_app::{Command, Dial, EndedBy, PeerTable, Reason};
 
 use super::inbox::InboxEntry;
 use super::legs::Legs;
 use super::party::{FAILED, Party, PartyId};
 use super::queue_ticket::{DialWait, new_ticket};
+use super::settings::Settings;
 use crate::common::{Ms, clear_if_due, peer_table};
 use crate::routing::Router;
 
@@ -61,13 +62,15 @@ pub(super) fn start(legs: &mut Legs<'_>, party_id: PartyId, timeout: Ms) {
     }
 }
 
-/// Describes a party that waits for a trunk.
-pub(super) fn waiting_dial(party: &Party) -> Option<WaitingDial> {
-    let Role::Outbound { trunks, .. } = &party.dial_wait.as_ref()?.ticket.role else {
+/// Describes a party that has waited for a trunk, until it is dialled.
+pub(super) fn waiting_dial(party: &Party, settings: &Settings) -> Option<WaitingDial> {
+    let wait = party.dial_wait.as_ref().filter(|wait| !wait.is_dialled)?;
+    let Role::Outbound { trunks, .. } = &wait.ticket.role else {
         return None;
     };
+    let from = party.dialing.as_ref()?.from.clone();
     Some(WaitingDial {
-        from: party.dialing.as_ref()?.from.clone().unwrap_or_default(),
+        from: from.unwrap_or_else(|| settings.default_from()),
         to: party.cdr.to.clone(),
         trunks: trunks.iter().flatten().cloned().collect(),
     })
@@ -165,11 +168,18 @@ pub(super) fn on_timer(legs: &mut Legs<'_>, party_id: PartyId) {
 
 pub(super) fn on_party_ending(legs: &mut Legs<'_>, party_id: PartyId) {
     let party = &mut legs.parties[party_id];
-    let waits_for_trunk = party.waits_for_trunk();
-    if let Some(wait) = party.dial_wait.take()
-        && waits_for_trunk
-    {
-        let waited = legs.now.saturating_sub(wait.ticket.issued_ms);
-        legs.record_wait(party_id, waited);
-    }
+    let undialled = waiting_dial(party, legs.settings).filter(|_| party.waits_for_trunk());
+    let Some((wait, dial)) = party.dial_wait.take().zip(undialled) else {
+        return;
+    };
+
+    let waited = legs.now.saturating_sub(wait.ticket.issued_ms);
+    legs.record_wait(party_id, waited);
+
+    // The call has had no leg, so only this gives its history and its CDR the numbers.
+    let invite = Dial {
+        to: format!("<{}>", dial.to),
+        ..Dial::new(&dial.to, &format!("<{}>", dial.from))
+    };
+    legs.call.skip_target(&dial.trunks[0], invite);
 }

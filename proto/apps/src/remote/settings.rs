@@ -41,6 +41,11 @@ pub(crate) enum TargetAuthor {
 }
 
 impl Settings {
+    /// Returns the From URI of an INVITE that has no caller to present.
+    pub(super) fn default_from(&self) -> String {
+        format!("sip:{}@callring.invalid", self.name)
+    }
+
     /// Returns the target of a command, with the rights of its author.
     pub(super) fn target<'a>(&'a self, uri: &'a str, author: TargetAuthor) -> Target<'a> {
         let dial_to = &self.dial_to;

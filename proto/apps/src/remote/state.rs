@@ -124,9 +124,6 @@ pub struct CallSnapshot {
     /// Whether a recording has ended and is not uploaded yet.
     #[serde(default, skip_serializing_if = "is_default")]
     uploading: bool,
-    /// Whether the call waits for its trunk.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub is_queued: bool,
     state_version: Option<String>,
     /// The application's own state. `None` once the call has collected secret digits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -174,7 +171,6 @@ impl fmt::Debug for State {
                 }),
             queued: self.events.inbox.len(),
             uploading: self.is_uploading(),
-            is_queued: self.waits_for_trunk(),
             state_version: self.app.version.clone(),
             state: state.and_then(|json| RawValue::from_string(json).ok()),
         };

@@ -101,6 +101,7 @@ impl Inspector<'_> {
                 epoch: record.ballot.epoch,
                 version: record.version,
                 state,
+                is_queued: false,
                 app: app.to_owned(),
                 legs,
                 age_s,
@@ -227,6 +228,7 @@ fn add_app_details(summary: &mut CallSummary, app: &dyn AnyApp, state: &(dyn Any
     if summary.state == CallState::Legless
         && let Some(dial) = app.waiting_dial(state)
     {
+        summary.is_queued = true;
         summary.from = uri_of(&dial.from);
         summary.to = uri_of(&dial.to);
         summary.peers = dial.trunks;
