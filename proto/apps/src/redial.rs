@@ -271,11 +271,18 @@ impl Redial {
     }
 }
 
-/// The options of the caller's BYE. Q.850 cause 41 is "temporary failure" (RFC 3326).
+/// Q.850 cause 41 is "temporary failure" (RFC 3326).
+const LOSS_REASON: &str = "Q.850;cause=41;text=\"Callee lost\"";
+
+/// The options of the caller's BYE.
 pub(crate) fn server_lost() -> HangupOptions {
-    let reason = "Q.850;cause=41;text=\"Callee lost\"";
     HangupOptions {
-        headers: vec![("Reason".to_owned(), reason.to_owned())],
+        headers: vec![("Reason".to_owned(), LOSS_REASON.to_owned())],
         body: None,
     }
+}
+
+/// Returns whether a BYE was sent with [`server_lost`].
+pub(crate) fn reports_loss(bye: &callring_app::Message) -> bool {
+    bye.header_named("Reason") == Some(LOSS_REASON)
 }

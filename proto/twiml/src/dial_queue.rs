@@ -76,16 +76,11 @@ impl Interpreter<'_> {
         self.session.last_leg_number += 1;
         let callee_name = sid::leg_name(self.session.last_leg_number);
 
-        let local_caller = self.first_caller_in(&noun.text);
-        if let Some(caller) = &local_caller {
-            self.take_from_queue(caller, &callee_name, note);
-        } else {
-            self.output.queue_note = note.map(|note| json!(note).to_string());
-            self.command(json!({"dial": {
-                "to": format!("queue:{}", noun.text), "as": callee_name,
-                "ring_s": ring_s(verb), "join": leg_name, "keep": leg_name,
-            }}));
-        }
+        self.output.queue_note = note.map(|note| json!(note).to_string());
+        self.command(json!({"dial": {
+            "to": format!("queue:{}", noun.text), "as": callee_name,
+            "ring_s": ring_s(verb), "join": leg_name, "keep": leg_name,
+        }}));
         self.add_note(leg_name, &format!("dialled a queue as {callee_name}"));
 
         *self.leg(&callee_name) = Leg {
@@ -96,7 +91,7 @@ impl Interpreter<'_> {
             dialled_queue: Some(DialledQueue {
                 name: noun.text.clone(),
                 caller: None,
-                local_caller,
+                local_caller: None,
             }),
             ..Leg::default()
         };
@@ -112,6 +107,13 @@ impl Interpreter<'_> {
         };
         if let Some(queue) = &mut self.leg(callee).dialled_queue {
             queue.caller = Some(caller);
+        }
+    }
+
+    /// Makes a callee local, because the queue has given it this leg and has ended its dialling.
+    pub(crate) fn make_local(&mut self, callee: &str, caller: &str) {
+        if let Some(queue) = &mut self.leg(callee).dialled_queue {
+            queue.local_caller = Some(caller.to_owned());
         }
     }
 

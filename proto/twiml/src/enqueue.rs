@@ -78,8 +78,6 @@ enum Stage {
     Waiting,
     /// It is being taken out for this reason, unless the queue connects it first.
     Leaving(QueueResult),
-    /// It is being taken out for this local callee, unless the queue connects it first.
-    Taken(String, Option<QueueNote>),
     /// It has been connected, and the `answered` event of its partner is next.
     Connected(Option<QueueNote>),
     /// It runs the document of the `Queue` noun, and is then bridged to this partner.
@@ -126,9 +124,7 @@ impl Enqueued {
 
     fn partner(&self) -> Option<&str> {
         match &self.stage {
-            Stage::Taken(partner, _) | Stage::Announcing(partner, _) | Stage::Bridged(partner) => {
-                Some(partner)
-            }
+            Stage::Announcing(partner, _) | Stage::Bridged(partner) => Some(partner),
             _ => None,
         }
     }
@@ -256,10 +252,7 @@ impl Interpreter<'_> {
         let Some(enqueued) = self.enqueued(leg_name) else {
             return;
         };
-        if matches!(
-            enqueued.stage,
-            Stage::Waiting | Stage::Leaving(_) | Stage::Taken(..)
-        ) {
+        if matches!(enqueued.stage, Stage::Waiting | Stage::Leaving(_)) {
             return;
         }
 
@@ -316,35 +309,23 @@ impl Interpreter<'_> {
         self.command_for(leg_name, "stop", json!({"what": "queue"}));
     }
 
-    /// Returns the leg of this call that is the first caller of the queue with this name.
-    pub(crate) fn first_caller_in(&self, queue: &str) -> Option<String> {
-        self.find_enqueued(|enqueued| enqueued.waits_in(queue) && enqueued.position.position == 1)
-    }
-
-    /// Takes the leg out of its queue for a local callee, which answers when `dequeued` arrives.
-    pub(crate) fn take_from_queue(
-        &mut self,
-        leg_name: &str,
-        callee: &str,
-        note: Option<QueueNote>,
-    ) {
-        if let Some(enqueued) = self.enqueued(leg_name) {
-            enqueued.stage = Stage::Taken(callee.to_owned(), note);
-        }
-        self.stop_queue_document(leg_name);
-        self.command_for(leg_name, "stop", json!({"what": "queue"}));
-    }
-
+    /// Handles the `dequeued` of a leg that a `Dial` of the same call has taken.
     fn connect_locally(&mut self, leg_name: &str, callee: &str, note: Option<QueueNote>) {
         let waited_ms = self.event["ms"].as_u64().unwrap_or(0);
         let is_announced = note.is_some();
-        if let Some(enqueued) = self.enqueued(leg_name) {
-            enqueued.stage = Stage::Connected(note);
-            enqueued.connected_at = Some(enqueued.entered_at + waited_ms);
-        }
+        self.make_local(callee, leg_name);
+
+        // An update has given the leg other verbs meanwhile.
+        let Some(enqueued) = self.enqueued(leg_name) else {
+            return self.defer(callee, Activity::Ending);
+        };
+        enqueued.stage = Stage::Connected(note);
+        enqueued.connected_at = Some(enqueued.entered_at + waited_ms);
+        self.stop_queue_document(leg_name);
 
         // The `Dial` has ended meanwhile.
         if self.leg(callee).activity == Activity::Ending {
+            self.defer(callee, Activity::Ending);
             return self.end_enqueue(leg_name);
         }
         self.answer_local_callee(callee, leg_name, waited_ms);
@@ -366,22 +347,21 @@ impl Interpreter<'_> {
     pub(crate) fn on_dequeued(&mut self, leg_name: &str) {
         let reason = self.event_text("why");
         let note = serde_json::from_str(self.event_text("note")).ok();
+        let agent = self.event_text("agent");
+        if self.session.legs.contains_key(agent) {
+            return self.connect_locally(leg_name, agent, note);
+        }
+
         let waited_ms = self.event["ms"].as_u64().unwrap_or(0);
         let Some(enqueued) = self.enqueued(leg_name) else {
             return;
         };
 
         let result = match (reason, enqueued.stage.clone()) {
-            ("connected", before) => {
+            ("connected", _) => {
                 enqueued.stage = Stage::Connected(note);
                 enqueued.connected_at = Some(enqueued.entered_at + waited_ms);
-                if let Stage::Taken(callee, _) = before {
-                    self.hang_up(&callee);
-                }
                 return self.stop_queue_document(leg_name);
-            }
-            ("stopped", Stage::Taken(callee, note)) => {
-                return self.connect_locally(leg_name, &callee, note);
             }
             // The leg's own `left` event follows.
             ("left", _) => return,
@@ -463,7 +443,7 @@ impl Interpreter<'_> {
 
         // A caller whose agent is lost returns to its queue, and gets `queued` again.
         if self.event_text("cause") == "lost" && self.event["queues"].get(leg_name).is_some() {
-            return;
+            return self.stop_queue_document(leg_name);
         }
         self.end_enqueue(leg_name);
     }
@@ -478,9 +458,7 @@ impl Interpreter<'_> {
             // Twilio reports this too for a caller that hangs up before it has its place.
             Stage::Entering => QueueResult::SystemError,
             Stage::Waiting | Stage::Leaving(_) => QueueResult::Hangup,
-            Stage::Taken(..) | Stage::Connected(_) | Stage::Announcing(..) => {
-                QueueResult::BridgingInProcess
-            }
+            Stage::Connected(_) | Stage::Announcing(..) => QueueResult::BridgingInProcess,
             Stage::Bridged(_) => QueueResult::Bridged,
         };
         // The `action` of a leg that is being hung up is reported at its `left` event.
@@ -524,9 +502,7 @@ impl Interpreter<'_> {
 
         let result = match enqueued.stage {
             Stage::Entering | Stage::Waiting | Stage::Leaving(_) => QueueResult::Redirected,
-            Stage::Taken(..) | Stage::Connected(_) | Stage::Announcing(..) => {
-                QueueResult::BridgingInProcess
-            }
+            Stage::Connected(_) | Stage::Announcing(..) => QueueResult::BridgingInProcess,
             Stage::Bridged(_) => QueueResult::RedirectedFromBridged,
         };
         let result = enqueued.result_params(result, &self.settings.account_sid, self.now);

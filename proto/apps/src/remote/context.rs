@@ -243,12 +243,12 @@ impl EventContext<'_> {
                 Some(party_id) => self.legs().on_response(party_id, mark, message.as_ref()),
                 None => {}
             },
-            Event::Ended { cause, .. } => match party {
+            Event::Ended { cause, message } => match party {
                 Some(party_id) => {
                     let is_redialled =
                         cause == EndCause::Lost && redial::try_start(&mut self.legs(), party_id);
                     if !is_redialled {
-                        self.legs().on_ended(party_id, cause);
+                        self.legs().on_ended(party_id, cause, message.as_ref());
                     }
                 }
                 None => self.setup().on_fork_ended(cause),

@@ -326,8 +326,15 @@ impl<'a> Legs<'a> {
         }
     }
 
-    pub(super) fn on_ended(&mut self, party_id: PartyId, cause: EndCause) {
+    /// Handles the end of a party's leg. `request` is the BYE or CANCEL that has ended it.
+    pub(super) fn on_ended(
+        &mut self,
+        party_id: PartyId,
+        cause: EndCause,
+        request: Option<&Message>,
+    ) {
         let cause = match cause {
+            _ if super::queue::is_taker_lost(&self.parties[party_id], request) => LOST,
             EndCause::PeerBye => "bye",
             EndCause::OwnBye => "hangup",
             EndCause::Cancelled => "cancelled",
@@ -449,18 +456,20 @@ impl<'a> Legs<'a> {
         self.events.inbox.push(InboxEntry::PartyEnded(party.number));
 
         // Its partners end too, unless `keep` has named them. If the party was a callee that was
-        // lost, their BYE has a Reason header field that says so.
+        // lost, their BYE has a Reason header field that says so. The same holds for a taker's
+        // caller, whose call then returns it to its queue.
         let number = party.number;
-        let options = if cause == LOST && !party.cdr.incoming {
-            crate::redial::server_lost()
-        } else {
-            HangupOptions::default()
-        };
+        let is_callee = !party.cdr.incoming;
         for other in partners {
             let party = &self.parties[other];
+            let options = if cause == LOST && (is_callee || party.is_taker()) {
+                crate::redial::server_lost()
+            } else {
+                HangupOptions::default()
+            };
             let is_kept = !party.is_dialing() && party.outlived_partners.contains(&number);
             if !party.is_hangup_pending && !is_kept {
-                self.hang_up_with(other, options.clone());
+                self.hang_up_with(other, options);
             }
         }
     }

@@ -5,7 +5,7 @@
 //! party that the application does not see until it has answered.
 
 use callring_app::queues::{Caller, CallerStage, Miss, QueueName, Role, Strategy};
-use callring_app::{Command, HangupOptions};
+use callring_app::{Command, HangupOptions, Message};
 
 use super::commands::Activity;
 use super::enqueue_command::{Enqueue, QUEUE_PREFIX};
@@ -16,6 +16,7 @@ use super::pacing;
 use super::party::{FAILED, LOST, Party, PartyId};
 use super::queue_ticket::{DialWait, QueueEntry, new_ticket};
 use super::stream_end_cause::StreamEnd;
+use crate::redial::reports_loss;
 
 /// Executes an `enqueue` command. If the party waits in that queue, only its options change.
 pub(super) fn enter(legs: &mut Legs<'_>, party_id: PartyId, command: Enqueue) {
@@ -129,7 +130,7 @@ pub(super) fn withdraw_positions(legs: &mut Legs<'_>, party_id: PartyId) {
 }
 
 /// Reports the end of a party's wait to the application, the timeline and the CDRs.
-fn report_exit(
+pub(super) fn report_exit(
     legs: &mut Legs<'_>,
     party_id: PartyId,
     entry: &QueueEntry,
@@ -252,6 +253,19 @@ pub(super) fn on_replaced(legs: &mut Legs<'_>, party_id: PartyId) {
     }
 }
 
+/// Frees the agent of a party for which another phone answers.
+pub(super) fn on_picked_up(party: &mut Party) {
+    if let Some(attempt) = &mut party.queue_attempt {
+        attempt.agent = None;
+    }
+}
+
+/// Returns whether the party leads to a call whose BYE reports the loss of the taker's endpoint.
+pub(super) fn is_taker_lost(party: &Party, bye: Option<&Message>) -> bool {
+    let attempt = party.queue_attempt.as_ref();
+    attempt.is_some_and(|attempt| attempt.agent.is_none()) && bye.is_some_and(reports_loss)
+}
+
 pub(super) fn on_timer(legs: &mut Legs<'_>, party_id: PartyId) {
     if let Some(entry) = &mut legs.parties[party_id].queue
         && entry
@@ -263,6 +277,16 @@ pub(super) fn on_timer(legs: &mut Legs<'_>, party_id: PartyId) {
         entry.revise().ring.strategy = Strategy::LongestIdle;
     }
     pacing::on_timer(legs, party_id);
+}
+
+/// Returns whether a party has dialled the queue in which it waits, and so could take itself.
+fn dials_own_queue(legs: &Legs<'_>, party_id: PartyId) -> bool {
+    let entry = legs.parties[party_id].queue_wait();
+    let own = entry.map(|entry| &entry.caller().queue);
+    let paired = legs.parties.paired_with(party_id).into_iter();
+    paired
+        .filter_map(|other| legs.parties[other].dial_wait.as_ref())
+        .any(|wait| matches!(&wait.ticket.role, Role::Taker { queue, .. } if Some(queue) == own))
 }
 
 /// Takes the parties out of their queues that no longer wait for an agent.
@@ -283,6 +307,8 @@ pub(super) fn reconcile(legs: &mut Legs<'_>) {
             leave(legs, party_id, "left");
         } else if entry.is_overdue && entry.caller().stage == CallerStage::Waiting {
             leave(legs, party_id, "timeout");
+        } else if dials_own_queue(legs, party_id) {
+            leave(legs, party_id, "stopped");
         }
     }
 
@@ -344,14 +370,15 @@ impl Legs<'_> {
                 false => CallerStage::Ringing(ringing),
             };
             caller.misses.extend(identity.zip(miss));
-        } else if let Some(identity) = identity.filter(|_| cause == LOST && is_bridged) {
+        } else if cause == LOST && (is_bridged || entry.note.is_some()) {
             entry.ticket.issued_ms = self.now;
+            entry.note = None;
             entry.position = None;
             entry.is_overdue = false;
             let caller = entry.revise();
             caller.has_returned = true;
             caller.stage = CallerStage::Waiting;
-            caller.misses = vec![(identity, Miss::Unreachable)];
+            caller.misses = Vec::from_iter(identity.zip(Some(Miss::Unreachable)));
             self.parties.unjoin(party_id);
         } else {
             let ends_caller = entry.note.is_some() && !entry.is_kept;

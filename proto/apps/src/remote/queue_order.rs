@@ -116,6 +116,9 @@ fn accept(setup: &mut LegSetup<'_>, party_id: PartyId, assignment: Assignment) {
                 dial_for(setup, attempt, dial);
             }
         }
+        Assignment::Taker(taker, note) if taker.call == setup.legs.call.id() => {
+            queue_taker::connect_locally(setup, party_id, taker, note);
+        }
         Assignment::Taker(taker, note) => {
             caller.stage = CallerStage::Connecting(taker);
             entry.note = note;

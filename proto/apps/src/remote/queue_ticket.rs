@@ -82,7 +82,7 @@ impl QueueEntry {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct QueueAttempt {
     pub(super) caller: PartyNumber,
-    /// `None` if the party leads to the call of a taker.
+    /// `None` if the party leads to the call of a taker, or of a phone that has picked it up.
     pub(super) agent: Option<Agent>,
 }
 

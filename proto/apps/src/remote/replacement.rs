@@ -45,13 +45,15 @@ fn replaced_party(legs: &Legs<'_>, invite: &Message) -> Result<(PartyId, LegId),
     let partner_leg = match ringing {
         Some(_) => legs
             .parties
-            .partner_of(party_id)
+            .dialled_for(party_id)
             .and_then(|id| legs.parties[id].leg),
         None => other_leg(legs.parties, leg),
     };
 
+    // An agent counts as superseded while it rings.
+    let is_ringing_agent = ringing.is_some() && party.queue_attempt.is_some();
     if party.is_hangup_pending
-        || party.is_superseded
+        || (party.is_superseded && !is_ringing_agent)
         || request.may_close_cycle(&legs.call, partner_leg)
         || request.lacks_tls(&legs.call, partner_leg)
     {
@@ -95,6 +97,7 @@ pub(super) fn on_invite(setup: &mut LegSetup<'_>, id: RequestId, invite: &Messag
     };
 
     if legs.parties[party_id].is_dialing() {
+        super::queue::on_picked_up(&mut legs.parties[party_id]);
         return pick_up(setup, party_id, id);
     }
 

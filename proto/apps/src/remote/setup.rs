@@ -366,7 +366,7 @@ impl LegSetup<'_> {
             // A party that is not dialled for the caller sees the URI that the caller has dialled.
             format!("<{}>", origin.called)
         } else {
-            format!("<sip:{}@callring.invalid>", self.legs.settings.name)
+            format!("<{}>", self.legs.settings.default_from())
         };
 
         [from, to]
@@ -594,7 +594,7 @@ impl LegSetup<'_> {
     }
 
     /// Joins a party that has just answered to the partner that it was dialled for.
-    fn join_answered(&mut self, party_id: PartyId, partner: PartyId) {
+    pub(super) fn join_answered(&mut self, party_id: PartyId, partner: PartyId) {
         let legs = &mut self.legs;
         legs.join(party_id, partner);
         legs.parties[party_id].has_unreported_bridge = legs.events.is_delivering();

@@ -2,6 +2,7 @@
 
 use callring_app::queues::{Role, Ticket};
 
+use super::enqueue_command::QUEUE_PREFIX;
 use super::party::Party;
 use super::queue_ticket::QueueEntry;
 use super::state::State;
@@ -14,6 +15,11 @@ impl Party {
     /// Returns its place in a queue, unless it has been connected.
     pub(super) fn queue_wait(&self) -> Option<&QueueEntry> {
         self.queue.as_deref().filter(|entry| !entry.is_connected())
+    }
+
+    /// Returns whether it was dialled as `queue:NAME`.
+    pub(super) fn is_taker(&self) -> bool {
+        !self.cdr.incoming && self.cdr.to.starts_with(QUEUE_PREFIX)
     }
 
     /// Returns whether its dialling waits for a caller or for a trunk.

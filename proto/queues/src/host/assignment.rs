@@ -58,7 +58,7 @@ impl Host {
             let name = caller.queue.clone();
             let queue = self.queues.get(&name).expect("it has a caller");
 
-            let taker = self.free_taker(queue, id, now);
+            let taker = self.free_taker(queue, now);
             if let Some(assignment) = taker.or_else(|| self.free_agents(queue, caller, now)) {
                 self.assign(id, assignment);
                 heads.extend(self.queues.get(&name).and_then(first));
@@ -90,16 +90,13 @@ impl Host {
         Some((id, self.free_agents(queue, caller, now)?))
     }
 
-    fn free_taker(&self, queue: &Queue, caller: TicketId, now: Instant) -> Option<Assignment> {
+    fn free_taker(&self, queue: &Queue, now: Instant) -> Option<Assignment> {
         queue.takers.iter().find_map(|(_, id)| {
             let entry = &self.tickets.entries[id];
             let is_free = !self.tickets.taken.contains_key(id)
                 && entry.rests_until.is_none_or(|until| until <= now);
             match &entry.ticket.role {
-                // A call cannot dial itself.
-                Role::Taker { note, .. } if is_free && id.call != caller.call => {
-                    Some(Assignment::Taker(*id, note.clone()))
-                }
+                Role::Taker { note, .. } if is_free => Some(Assignment::Taker(*id, note.clone())),
                 _ => None,
             }
         })

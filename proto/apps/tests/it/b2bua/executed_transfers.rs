@@ -7,6 +7,7 @@ mod faults;
 mod hooks;
 mod joined_calls;
 mod office;
+mod queues;
 mod rights;
 mod site;
 mod table;

@@ -9,6 +9,7 @@ use callring_proto::queues::AgentState::{
     Available, Paused, Ringing, Talking, Unreachable, WrappingUp,
 };
 use callring_proto::queues::{Login, QueueError, Request, Status};
+use callring_testkit::Sent;
 use serde_json::json;
 
 use self::centre::{Centre, agent, queue};
@@ -61,6 +62,36 @@ fn callers_are_served_by_priority_and_then_by_arrival() {
     assert!(centre.last_event("queue_position")["expected_wait_s"].is_u64());
     assert!(centre.last_event("over")["cdr"]["legs"][0]["queued_ms"].as_u64() > Some(2_000));
     assert_eq!(centre.show("support").queue.totals.connected, 3);
+}
+
+#[test]
+fn positions_behind_the_front_are_updated_at_a_limited_rate() {
+    let mut centre = Centre::new();
+    centre.enqueue("first", 0, json!({}));
+    for number in 0..80 {
+        let commands = json!([{"enqueue": {"name": "support"}}]);
+        centre.invite(&format!("c{number}"), number % 3, &commands);
+    }
+    centre.pass_ms(11_000);
+    let positions = |centre: &Centre| {
+        let events = centre.events.iter();
+        let updates = events.filter(|event| event["event"] == "queue_position");
+        let mut all = Vec::from_iter(updates.filter_map(|event| event["position"].as_u64()));
+        all.sort_unstable();
+        all
+    };
+
+    centre.hang_up("first");
+    centre.pass_ms(300);
+    let early = positions(&centre);
+    assert!((32..=44).contains(&early.len()), "{early:?}");
+    assert!(
+        early.iter().copied().eq(1..=early.len() as u64),
+        "{early:?}"
+    );
+
+    centre.pass_ms(1_500);
+    assert!(positions(&centre).into_iter().eq(1..=80));
 }
 
 #[test]
@@ -252,6 +283,108 @@ fn leg_that_dials_the_queue_gets_the_first_caller() {
 
     centre.hang_up("taker");
     assert!(centre.has_sent("a", "BYE") && !centre.has_sent("b", "BYE"));
+}
+
+#[test]
+fn caller_that_loses_its_taker_returns_to_the_front() {
+    let mut centre = Centre::new();
+    centre.enqueue("a", 0, json!({}));
+    centre.enqueue("b", 1, json!({}));
+    let take = json!([{"dial": {"to": "queue:support", "join": "caller"}}]);
+    centre.invite("taker", 2, &take);
+    centre.pass_ms(500);
+    centre.enqueue("c", 2, json!({"priority": 100}));
+
+    centre.forgets = Some("taker".to_owned());
+    let probe = json!([{"request": {"method": "OPTIONS"}, "leg": "caller"}]);
+    centre.command("taker", &probe);
+    centre.pass_ms(300);
+    assert!(!centre.has_sent("a", "BYE"));
+    assert_eq!(centre.story("a")[3..], ["left agent", "queued 1"]);
+
+    set_login(&mut centre, "support", 1, Login::Available);
+    centre.expect_ring(1, "a");
+}
+
+/// Starts the call `a`, whose caller waits while its leg `desk` is with agent 1.
+fn with_parked_caller() -> (Centre, Sent) {
+    let mut centre = Centre::new();
+    let park = json!([{"enqueue": {"name": "support"}}, {"dial": {"to": agent(1), "as": "desk"}}]);
+    centre.invite("a", 0, &park);
+    centre.pass_ms(150);
+    let desk = centre.ringing().remove(0);
+    centre.finish(&desk, 200);
+    (centre, desk)
+}
+
+#[test]
+fn leg_takes_a_caller_of_its_own_call() {
+    for keep in ["callee", "desk"] {
+        let (mut centre, desk) = with_parked_caller();
+        centre.enqueue("b", 1, json!({}));
+        let take = json!([{"dial": {"to": "queue:support", "join": "desk", "keep": keep}}]);
+        centre.command("a", &take);
+        centre.pass_ms(500);
+        let key = centre.world.key_of("a").to_string();
+        assert_eq!(centre.last_event("dequeued")["taker_call"], key);
+        assert_eq!(centre.last_event("dequeued")["bridged"]["desk"], "caller");
+        assert_eq!(centre.story("a").last().unwrap(), "dequeued connected");
+        assert_eq!(centre.story("b"), ["queued 2", "queue_position 1"]);
+
+        centre.hang_up("a");
+        let is_hung_up = centre.has_sent(desk.message.call_id(), "BYE");
+        assert_eq!(is_hung_up, keep != "desk");
+    }
+}
+
+#[test]
+fn dial_without_a_join_cannot_take_a_caller_of_its_own_call() {
+    let (mut centre, _) = with_parked_caller();
+    centre.command("a", &json!([{"dial": {"to": "queue:support"}}]));
+    centre.pass_ms(300);
+    assert_eq!(centre.story("a").last().unwrap(), "failed 482");
+    assert_eq!(centre.show("support").queue.callers, 1);
+}
+
+#[test]
+fn caller_that_dials_its_own_queue_takes_the_next_caller() {
+    let mut centre = Centre::new();
+    centre.enqueue("a", 0, json!({}));
+    centre.enqueue("b", 1, json!({}));
+    let take = json!([{"dial": {"to": "queue:support", "join": "caller"}}]);
+    centre.command("a", &take);
+    centre.pass_ms(500);
+
+    let story = ["queued 1", "dequeued stopped", "answered 200"];
+    assert_eq!(centre.story("a"), story);
+    centre.hang_up("a");
+    assert!(centre.has_sent("b", "BYE"));
+}
+
+#[test]
+fn dead_phone_is_unreachable_from_its_ring_timeout() {
+    let mut centre = with_agents(1);
+    centre.enqueue("a", 0, json!({"ring_s": 2}));
+    assert_eq!(centre.take_invites().len(), 1);
+    assert_eq!(centre.agent_states(), [Ringing]);
+    centre.pass_ms(2_200);
+    assert_eq!(centre.agent_states(), [Unreachable]);
+
+    centre.pass_ms(5_300);
+    centre.expect_ring(1, "a");
+}
+
+#[test]
+fn phone_that_has_not_responded_yet_gets_no_second_caller() {
+    let mut centre = with_agents(1);
+    centre.enqueue("a", 0, json!({}));
+    centre.enqueue("b", 1, json!({}));
+    let invite = centre.take_invites().remove(0);
+    centre.hang_up("a");
+    assert!(centre.take_invites().is_empty());
+
+    centre.finish(&invite, 180);
+    centre.expect_ring(1, "b");
 }
 
 #[test]

@@ -11,6 +11,7 @@ use callring_apps::remote::task_payloads::{
 };
 use callring_apps::remote::{Remote, Settings};
 use callring_apps::routing::{DialPlan, Peer, RoutingConfig};
+use callring_proto::app::inactivity::{Inactivity, InactivityStep, MediaEndpoint};
 use callring_proto::app::{Message, Method, PeerRules, TaskRun};
 use callring_proto::base::ids::CallId;
 use callring_proto::base::time::Instant;
@@ -43,6 +44,8 @@ pub(super) struct TwimlCluster {
     pub(super) warnings: Vec<String>,
     /// Shortens the wait of the next calls for their trunk, which Twilio's API cannot do.
     pub(super) wait_s: Option<u32>,
+    /// The incoming call whose endpoint handles no message.
+    dead_phone: Option<&'static str>,
     /// The latest state of each call.
     states: BTreeMap<CallId, Value>,
     /// The keys of the incoming calls, by their Call-IDs.
@@ -97,6 +100,7 @@ impl TwimlCluster {
             stored: Vec::new(),
             warnings: Vec::new(),
             wait_s: None,
+            dead_phone: None,
             states: BTreeMap::new(),
             keys: BTreeMap::new(),
             log: Vec::new(),
@@ -152,6 +156,19 @@ impl TwimlCluster {
 
     pub(super) fn hang_up(&mut self, name: &str) {
         self.send(name, "BYE", "", "");
+    }
+
+    /// Kills the endpoint of an incoming call, and reports its silence until its probe has failed.
+    pub(super) fn lose_phone(&mut self, name: &'static str) {
+        self.dead_phone = Some(name);
+        let steps = std::iter::repeat_n(InactivityStep::Continue, 30);
+        for step in [InactivityStep::Probe].into_iter().chain(steps) {
+            let endpoint = MediaEndpoint::Line(1);
+            let body = Inactivity { endpoint, step }.body();
+            let (node, key) = (self.world.live()[0], self.key(name));
+            (self.world).signal_call(node, key, str::from_utf8(&body).unwrap());
+            self.pass(1);
+        }
     }
 
     pub(super) fn key(&self, name: &str) -> CallId {
@@ -311,6 +328,7 @@ impl TwimlCluster {
         self.log.push(format!("{label} to {}", message.call_id()));
 
         let body = match message.method() {
+            _ if self.dead_phone == Some(message.call_id()) => return,
             _ if label == "200 INVITE" => return self.send(message.call_id(), "ACK", "", ""),
             _ if !message.is_request() => return,
             Method::Ack => return,

@@ -410,6 +410,51 @@ fn parked_callee_is_taken_back_by_its_own_call() {
     }
 }
 
+#[test]
+fn update_at_any_moment_of_a_local_connection_separates_the_legs() {
+    let moved = &*format!("{BASE}/moved");
+    let moments = |leg| (0..4).map(move |ticks| (leg, ticks));
+    for (leg, ticks) in moments("caller").chain(moments("dialled1")) {
+        let (mut cluster, _) = with_parked_callee();
+        let key = cluster.key("agent");
+        cluster.serve("/back", &DEQUEUE.replace("<Dial", "<Dial timeout='1'"));
+        cluster.update(key, "caller", "Url", &format!("{BASE}/back"));
+        (0..ticks).for_each(|_| cluster.tick());
+
+        cluster.update(key, leg, "Url", moved);
+        cluster.gets("/moved", &[]);
+        cluster.pass(2);
+        assert!(!cluster.reaches_trunk("agent"), "{leg} at {ticks}");
+        if leg == "dialled1" {
+            cluster.gets("/dialled", &[("QueueSid", &queue_sid("", "sales desk"))]);
+        }
+    }
+}
+
+#[test]
+fn caller_returns_to_the_front_when_the_phone_of_its_agent_is_lost() {
+    for (verbs, soon) in [(DEQUEUE, ""), (ANNOUNCE, PAUSE)] {
+        let mut cluster = cluster();
+        cluster.serve("/soon", soon);
+        let first = enter(&mut cluster, 0, "first");
+        enter(&mut cluster, 1, "second");
+        cluster.call(2, "agent", verbs);
+        cluster.pass(2);
+        let requests = cluster.sent("/wait", &[("CallSid", &first)]).len();
+
+        cluster.lose_phone("agent");
+        cluster.until("it waits again", |cluster| {
+            cluster.sent("/wait", &[("CallSid", &first)]).len() > requests
+        });
+        assert!(cluster.sent("/left", &[]).is_empty());
+
+        cluster.call(0, "colleague", DEQUEUE);
+        await_bridge(&mut cluster, "first", "colleague");
+        cluster.hang_up("colleague");
+        expect_result(&mut cluster, &first, "bridged");
+    }
+}
+
 /// The first caller's node, the second's or the agent's dies at this tick of a connection.
 fn connect_with_kill(node: usize, ticks: u32) {
     let mut cluster = cluster();

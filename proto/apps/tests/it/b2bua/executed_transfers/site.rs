@@ -30,13 +30,15 @@ use crate::remote::fixture::settings;
 pub(super) const BRIDGE: &str = "900";
 pub(super) const TWIML_DIAL: &str = "901";
 pub(super) const AGENT_ROOM: &str = "902";
+/// A queue whose agent is the desk.
+pub(super) const QUEUE: &str = "903";
 /// An application that bridges its caller to the third phone.
 pub(super) const SERVICE: &str = "700";
 /// Rooms that callers enter.
 pub(super) const ROOM: &str = "800";
 pub(super) const OTHER_ROOM: &str = "801";
 
-const WEBHOOK: &str = "menu";
+pub(super) const WEBHOOK: &str = "menu";
 const TWIML: &str = "twiml";
 
 pub(super) fn routes() -> [Route; 2] {
@@ -242,6 +244,7 @@ fn respond(event: &Value) -> Value {
     match number {
         BRIDGE => json!([{"dial": {"to": desk, "as": "agent", "join": "caller"}}]),
         SERVICE => json!([{"dial": {"to": format!("registered:202@{REALM}"), "join": "caller"}}]),
+        QUEUE => json!([{"enqueue": {"name": QUEUE, "agents": desk}}]),
         AGENT_ROOM => json!([
             {"conference": {"name": number}},
             {"dial": {"to": desk, "as": "agent"}},

@@ -235,9 +235,14 @@ impl Centre {
         self.pass_ms(150);
     }
 
-    /// Returns the INVITEs that have arrived since the last call, and responds to each with 180.
+    /// Returns the INVITEs that have arrived since the last call, without responding to them.
+    pub(super) fn take_invites(&mut self) -> Vec<Sent> {
+        std::mem::take(&mut self.invites)
+    }
+
+    /// Like [`Self::take_invites`], and responds to each with 180.
     pub(super) fn ringing(&mut self) -> Vec<Sent> {
-        let invites = std::mem::take(&mut self.invites);
+        let invites = self.take_invites();
         for invite in &invites {
             self.respond(invite, 180);
         }
