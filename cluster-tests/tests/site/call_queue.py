@@ -1,4 +1,5 @@
-"""Runs examples/call_queue.py, and kills the application, a node and an engine during its calls."""
+"""Queues of webhook applications. One is examples/call_queue.py, during whose calls the
+application, a node and an engine are killed."""
 
 import io
 import json
@@ -8,7 +9,7 @@ from functools import partial
 
 from documented_apps import AGENT, CALLER, HOLD, Deployment, hear
 from hosts import HERE, VIRTUAL, until, written
-from studio import TOP, Puppet, share
+from studio import TOP, Puppet, Studio, share
 
 SPEECH = {"number 1": (400, 1), "number 2": (800, 1)}
 SECOND_CALLER = 1000
@@ -73,7 +74,46 @@ async def call_queue(site, is_thorough):
     assert not re.search("Traceback|refused", written("application")), written("application")
 
 
+async def recorded_call(site):
+    """A recorded caller waits for an agent, who holds it, parks it and takes it back."""
+    app = Puppet()
+    studio = await Studio(site).open(app.table, {"music": (HOLD, 10)})
+    ann = await studio.phone((HERE, 5070), hz=AGENT)
+    ann.objection = is_busy
+    support = {"name": "support", "agents": f"sip:ann@{HERE}:5070", "music": "music.wav"}
+    app.orders["menu"] = [
+        [{"record": {"channels": 2}}, {"enqueue": support}],
+        [{"enqueue": {"name": "parked", "music": "music.wav"}, "leg": "caller"}],
+        [{"dial": {"to": "queue:parked", "join": "agent"}}],
+    ]
+    caller = await (await studio.phone(hz=CALLER)).call(f"sip:menu@{VIRTUAL}")
+    await caller.gets(HOLD)
+
+    del ann.objection
+    agent = await ann.call_for("ann")
+    await hear((caller, AGENT), (agent, CALLER))
+    await agent.does("INVITE", "sendonly")
+    await agent.does("INVITE")
+    await hear((caller, AGENT), (agent, CALLER))
+
+    await agent.press(1)
+    await caller.gets(HOLD)
+    await agent.press(2)
+    await hear((caller, AGENT), (agent, CALLER))
+
+    await agent.end()
+    await caller.hears("BYE")
+    await until("the recording is uploaded", lambda: app.recordings)
+    parts = [wav for _, wav in app.recordings.values()]
+    assert len(parts) == 1
+    assert seconds(parts, 0, CALLER) > 0.5 and seconds(parts, 1, AGENT) > 0.3
+    assert seconds(parts, 1, HOLD) + seconds(parts, 1, CALLER) < 0.1
+    await site.rest()
+    await studio.empty()
+
+
 SCENES = {
+    "queue-recorded": recorded_call,
     "docs-queue": partial(call_queue, is_thorough=False),
     "full-docs-queue": partial(call_queue, is_thorough=True),
 }

@@ -36,10 +36,10 @@ class AgentPhone(Softphone):
     def callers(self):
         """Returns the user of each call that has rung here."""
         heads = re.findall(r"(?ms)^INVITE sip:.*?\n\n", written(self.log))
-        calls = {
-            re.search("Call-ID: (.*)", head)[1]: re.search(r"From: .*sip:(\w+)@", head)[1]
-            for head in heads
-        }
+        calls = {}
+        for head in heads:
+            user = re.search(r"From: .*sip:(\w+)@", head)[1]
+            calls.setdefault(re.search("Call-ID: (.*)", head)[1], user)
         return list(calls.values())
 
 
@@ -79,6 +79,16 @@ class SupportLine:
             return await self.queued_keys() == expected
 
         await until(f"the queue has {[one.user for one in self.waiting]}", is_so, patience, 0.2)
+
+    async def has_busy_agents(self, *agents):
+        """Waits until these agents talk, and the others are available."""
+        expected = ["talking" if agent in agents else "available" for agent in self.agents]
+
+        async def is_so():
+            shown = await self.site.holder.command("queues", "show", "menu", "--json")
+            return shown and [one["state"] for one in json.loads(shown)["agents"]] == expected
+
+        await until(f"the agents are {expected}", is_so, every=0.2)
 
     async def add_caller(self, number):
         caller = await self.dial(f"caller{number}", f"sip:menu@{VIRTUAL}", 400 + number % 3 * 100)
@@ -150,7 +160,34 @@ async def support_line(site, callers, is_thorough):
     await line.studio.empty()
 
 
+async def hold_and_transfer(site):
+    """An agent holds its caller, and then passes it to a colleague, who is an agent too."""
+    line = await SupportLine(site).open()
+    await line.has_busy_agents()
+    caller = await line.add_caller(0)
+    [agent] = await until("an agent rings", lambda: [one for one in line.agents if one.callers()])
+    await line.talks(agent, caller)
+
+    agent.order("hold")
+    await agent.logs("a=recvonly")
+    await line.has_busy_agents(agent)
+    agent.order("resume")
+    # After a hold, baresip no longer writes what it receives to its file.
+    await caller.gets(agent.hz)
+
+    colleague = next(one for one in line.agents if one is not agent)
+    agent.order("transfer", colleague.uri)
+    await line.talks(colleague, caller)
+    await line.has_busy_agents(colleague)
+
+    await caller.end()
+    await line.has_busy_agents()
+    await site.rest()
+    await line.studio.empty()
+
+
 SCENES = {
+    "queue-transfer": hold_and_transfer,
     "queue-agents": partial(support_line, callers=5, is_thorough=False),
     "full-queue-agents": partial(support_line, callers=10, is_thorough=True),
 }

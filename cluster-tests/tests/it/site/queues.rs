@@ -2,8 +2,11 @@
 
 scenarios! {
     "campaign-failover" => campaign_leaves_channels_free_and_survives_a_node,
+    "queue-reload" => waiting_callers_are_served_after_a_reload,
+    "queue-recorded" => recorded_caller_is_served_parked_and_taken_back,
 
     mod baresip {
+        "queue-transfer" => agent_holds_and_transfers_its_caller,
         "queue-agents" => callers_are_served_in_order_after_a_node_is_killed,
     }
 
