@@ -7,14 +7,17 @@ import secrets
 import socket
 import statistics
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterator
 from contextlib import closing
+from http.client import HTTPConnection
+from urllib.parse import urlencode
 
 import servers
 from machine import Broken, Machine, cpu
 
 SIZES = 500, 5000
+AGENTS = 500
 # The callers that enter per second, and that leave.
 RATE = 100
 # Transactions end 32 s after their call's setup, and that work must not count as idling.
@@ -28,7 +31,7 @@ def header(message: str, name: str) -> str:
 
 
 class Phones(asyncio.DatagramProtocol):
-    """The callers and the agent, without audio. A dialog is the head of its next request."""
+    """The callers and the agents, without audio. A dialog is the head of its next request."""
 
     transport: asyncio.DatagramTransport
 
@@ -72,8 +75,8 @@ class Phones(asyncio.DatagramProtocol):
                 return str(final.result())
         raise Broken(f"no response to {head}")
 
-    async def call(self, user: str) -> str:
-        uri, call_id = f"sip:{user}@{self.node}", secrets.token_hex(8)
+    async def call(self) -> str:
+        uri, call_id = f"sip:support@{self.node}", secrets.token_hex(8)
         ours = f"<sip:phone@{self.host}>;tag=t"
         invite = self.head("INVITE", 1, self.dialog(uri, ours, f"<{uri}>", call_id))
         answer = await self.transact(invite, has_sdp=True)
@@ -112,6 +115,8 @@ class Bench:
         self.nodes = servers.Nodes(machine, 3, routes=table)
         self.phones = Phones(machine.host(200), self.nodes.host)
         self.waiting: deque[str] = deque()
+        self.talking: deque[str] = deque()
+        self.has_refused = asyncio.Event()
         self.placed: set[str] = set()
         self.entered = 0
 
@@ -129,15 +134,15 @@ class Bench:
     def respond(self, event: dict[str, str]) -> dict[str, object]:
         if event["event"] == "queued":
             self.placed.add(event["call"])
+        if event["event"] == "dequeued" and event["why"] == "full":
+            self.has_refused.set()
         if event["event"] != "incoming":
             return {}
-        has_agent = event["uri"].startswith("sip:served@")
-        agents = {"agents": [f"sip:agent@{self.phones.host}"]} if has_agent else {}
-        return {"do": [{"enqueue": {"name": "support", "music": "", **agents}}]}
+        return {"do": [{"enqueue": {"name": "support", "music": ""}}]}
 
-    async def enter(self, user: str = "waiting") -> None:
+    async def enter(self) -> None:
         self.entered += 1
-        self.waiting.append(await self.phones.call(user))
+        self.waiting.append(await self.phones.call())
 
     async def leave_and_enter(self, is_first: bool) -> None:
         await self.phones.hang_up(self.waiting.popleft() if is_first else self.waiting.pop())
@@ -171,44 +176,75 @@ class Bench:
         used = cpu(self.nodes.programs) - before - idling * (time.monotonic() - began)
         return float(1e6 * used / (RATE * seconds))
 
+    def log_in(self, number: int) -> int:
+        """Logs an agent in through the admin API, and returns the status."""
+        agent = f"sip:agent{number}@{self.phones.host}"
+        query = urlencode({"name": "support", "agent": agent, "state": "available"})
+        with closing(HTTPConnection(self.nodes.host, 8060, timeout=PATIENCE_S)) as admin:
+            admin.request(
+                "POST", f"/v1/queues/agents?{query}", "{}", {"Content-Type": "application/json"}
+            )
+            return admin.getresponse().status
+
+    async def next_conversation(self) -> str:
+        try:
+            return await asyncio.wait_for(self.phones.invites.get(), PATIENCE_S)
+        except TimeoutError:
+            raise Broken(f"no agent rings beside the {len(self.talking)} that talk") from None
+
+    async def reach_limits(self) -> None:
+        """Lets all agents talk while the queue is full. A further one of either must be refused."""
+        statuses = await asyncio.gather(*(asyncio.to_thread(self.log_in, n) for n in range(AGENTS)))
+        if set(statuses) != {200} or await asyncio.to_thread(self.log_in, AGENTS) != 409:
+            raise Broken(f"the queue does not take exactly {AGENTS} agents: {Counter(statuses)}")
+        while len(self.talking) < AGENTS:
+            self.talking.append(await self.next_conversation())
+            self.waiting.popleft()
+
+        await self.fill(SIZES[-1])
+        await self.phones.call()
+        try:
+            await asyncio.wait_for(self.has_refused.wait(), PATIENCE_S)
+        except TimeoutError:
+            raise Broken("the full queue has not refused a caller") from None
+
     async def ringing_delays(self, count: int) -> list[float]:
-        """Returns the times from the agent's BYE to its next INVITE, in milliseconds."""
-        await self.enter("served")
+        """Returns the times from an agent's BYE to its next INVITE, in milliseconds."""
         delays = []
-        dialog = await asyncio.wait_for(self.phones.invites.get(), PATIENCE_S)
         for _ in range(count):
             await asyncio.sleep(0.3)
             ended_at = time.monotonic()
-            await self.phones.hang_up(dialog)
-            dialog = await asyncio.wait_for(self.phones.invites.get(), PATIENCE_S)
+            await self.phones.hang_up(self.talking.popleft())
+            self.talking.append(await self.next_conversation())
             delays.append(1000 * (time.monotonic() - ended_at))
         return delays
 
 
-async def measure(machine: Machine, quick: bool) -> list[tuple[str, float]]:
-    bench = Bench(machine)
-    await asyncio.start_server(bench.serve, bench.host, 9000, backlog=1024)
-    await bench.phones.listen()
-    seconds, settling_s = (2, 0) if quick else (20, SETTLING_S)
-
-    # When the first caller leaves, all others get a new position.
-    costs: dict[str, list[float]] = {"last": [], "first": []}
-    for size in SIZES:
-        # The margin is for callers whose successors reach the host before their own exit.
-        await bench.fill(size - RATE // 5)
-        for place, samples in costs.items():
-            samples.append(await bench.cost(place == "first", seconds, settling_s))
-
-    figures = []
-    for place, (short, full) in costs.items():
-        figures.append((f"A caller enters, and the {place} of {SIZES[0]} leaves, µs", short))
-        figures.append((f"The same with the {place} of {SIZES[1]:,}, as a ratio", full / short))
-    delays = await bench.ringing_delays(10 if quick else 100)
-    figures.append(("From an agent's BYE to its next INVITE at p50, ms", statistics.median(delays)))
-    figures.append(("The longest of those times, ms", max(delays)))
-    return figures
-
-
 def queues(quick: bool) -> Iterator[tuple[str, float]]:
-    with closing(Machine()) as machine:
-        yield from asyncio.run(measure(machine, quick))
+    """Yields each figure as soon as it is known, because a round takes seven minutes."""
+    seconds, settling_s = (2, 0) if quick else (20, SETTLING_S)
+    short, full = SIZES
+
+    # The nodes end before the loop, so that they open no connection while it closes.
+    with asyncio.Runner() as loop, closing(Machine()) as machine:
+        bench = Bench(machine)
+        loop.run(asyncio.start_server(bench.serve, bench.host, 9000, backlog=1024))
+        loop.run(bench.phones.listen())
+
+        # When the first caller leaves, all others get a new position.
+        costs = {}
+        for size in SIZES:
+            # The margin is for callers whose successors reach the host before their own exit.
+            loop.run(bench.fill(size - RATE // 5))
+            for place in "last", "first":
+                cost = loop.run(bench.cost(place == "first", seconds, settling_s))
+                if size == short:
+                    costs[place] = cost
+                    yield f"A caller enters, and the {place} of {short} leaves, µs", cost
+                else:
+                    yield f"The same with the {place} of {full:,}, as a ratio", cost / costs[place]
+
+        loop.run(bench.reach_limits())
+        delays = loop.run(bench.ringing_delays(10 if quick else 100))
+        yield "From an agent's BYE to its next INVITE at p50, ms", statistics.median(delays)
+        yield "The longest of those times, ms", max(delays)
