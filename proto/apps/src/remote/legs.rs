@@ -334,7 +334,7 @@ impl<'a> Legs<'a> {
         request: Option<&Message>,
     ) {
         let cause = match cause {
-            _ if super::queue::is_taker_lost(&self.parties[party_id], request) => LOST,
+            _ if self.parties[party_id].has_lost_taker(request) => LOST,
             EndCause::PeerBye => "bye",
             EndCause::OwnBye => "hangup",
             EndCause::Cancelled => "cancelled",

@@ -5,7 +5,7 @@
 //! party that the application does not see until it has answered.
 
 use callring_app::queues::{Caller, CallerStage, Miss, QueueName, Role, Strategy};
-use callring_app::{Command, HangupOptions, Message};
+use callring_app::{Command, HangupOptions};
 
 use super::commands::Activity;
 use super::enqueue_command::{Enqueue, QUEUE_PREFIX};
@@ -16,7 +16,6 @@ use super::pacing;
 use super::party::{FAILED, LOST, Party, PartyId};
 use super::queue_ticket::{DialWait, QueueEntry, new_ticket};
 use super::stream_end_cause::StreamEnd;
-use crate::redial::reports_loss;
 
 /// Executes an `enqueue` command. If the party waits in that queue, only its options change.
 pub(super) fn enter(legs: &mut Legs<'_>, party_id: PartyId, command: Enqueue) {
@@ -258,12 +257,6 @@ pub(super) fn on_picked_up(party: &mut Party) {
     if let Some(attempt) = &mut party.queue_attempt {
         attempt.agent = None;
     }
-}
-
-/// Returns whether the party leads to a call whose BYE reports the loss of the taker's endpoint.
-pub(super) fn is_taker_lost(party: &Party, bye: Option<&Message>) -> bool {
-    let attempt = party.queue_attempt.as_ref();
-    attempt.is_some_and(|attempt| attempt.agent.is_none()) && bye.is_some_and(reports_loss)
 }
 
 pub(super) fn on_timer(legs: &mut Legs<'_>, party_id: PartyId) {

@@ -1,11 +1,13 @@
 //! Reads and revises the tickets of a call's parties (QUEUES.md Q1).
 
+use callring_app::Message;
 use callring_app::queues::{Role, Ticket};
 
 use super::enqueue_command::QUEUE_PREFIX;
 use super::party::Party;
 use super::queue_ticket::QueueEntry;
 use super::state::State;
+use crate::redial::reports_loss;
 
 /// A new owner raises each revision by this, which exceeds all changes that the previous owner may
 /// have made without committing them.
@@ -20,6 +22,12 @@ impl Party {
     /// Returns whether it was dialled as `queue:NAME`.
     pub(super) fn is_taker(&self) -> bool {
         !self.cdr.incoming && self.cdr.to.starts_with(QUEUE_PREFIX)
+    }
+
+    /// Returns whether it leads to a call whose BYE reports the loss of the taker's endpoint.
+    pub(super) fn has_lost_taker(&self, bye: Option<&Message>) -> bool {
+        let attempt = self.queue_attempt.as_ref();
+        attempt.is_some_and(|attempt| attempt.agent.is_none()) && bye.is_some_and(reports_loss)
     }
 
     /// Returns whether its dialling waits for a caller or for a trunk.
