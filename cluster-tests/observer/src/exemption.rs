@@ -1,5 +1,5 @@
-//! The situations in which the manual, mostly `docs/guarantees.md` and
-//! `docs/contributing/partitions.md`, permits a check to fail.
+//! The situations in which `docs/guarantees.md` and `docs/contributing/partitions.md` permit a
+//! check to fail.
 
 /// A documented limit of the guarantees. A report counts how often each one excused a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,13 +49,11 @@ pub enum Exemption {
     StaleCopyRejected,
     /// Each side of a partition had a host for the queues. Only the simulator can tell.
     TwoQueueHosts,
-    /// A peer's call was refused at its `max_calls`, while a failed member's calls counted twice.
-    CallsCountedTwice,
 }
 
 impl Exemption {
     /// All exemptions.
-    pub const ALL: [Self; 22] = [
+    pub const ALL: [Self; 21] = [
         Self::OwnerFailedBeforeAnswer,
         Self::TooManyFaults,
         Self::AllNodesDown,
@@ -77,7 +75,6 @@ impl Exemption {
         Self::LegEndedAgain,
         Self::StaleCopyRejected,
         Self::TwoQueueHosts,
-        Self::CallsCountedTwice,
     ];
 
     /// Whether it can apply to one fault among three nodes whose address follows their readiness.
@@ -94,7 +91,6 @@ impl Exemption {
                 | Self::ProbeLost
                 | Self::LegEndedAgain
                 | Self::StaleCopyRejected
-                | Self::CallsCountedTwice
         )
     }
 
@@ -137,10 +133,7 @@ impl Exemption {
                 "A new owner cannot know whether a leg's INVITE or BYE was delivered."
             }
             Self::StaleCopyRejected => "The copy can get an error response when that node returns.",
-            Self::TwoQueueHosts => "each has a host for its own callers",
-            Self::CallsCountedTwice => {
-                "The calls of a failed member count until it is declared down."
-            }
+            Self::TwoQueueHosts => "Each side has a host for its own callers.",
             Self::NodeReachedNoOwner => "Its message waits for the heal and can time out",
             Self::HangUpDelayed => "A hang-up is billed until it reaches the owner.",
             Self::CutOffMemberResponds503 => {

@@ -54,6 +54,8 @@ pub(crate) struct Response {
     /// The lifetime that a 2xx to a REGISTER grants.
     pub(crate) expires: Option<u32>,
     pub(crate) times: Transmissions,
+    /// When each copy arrived.
+    pub(crate) arrivals: Vec<Duration>,
 }
 
 impl Response {
@@ -172,10 +174,13 @@ impl Transaction {
                 has_retry_after: message.header_named("Retry-After").is_some(),
                 expires: granted_lifetime(message),
                 times: Transmissions::new(at),
+                arrivals: Vec::new(),
             });
             self.responses.len() - 1
         });
-        self.responses[index].times.record(at, tap);
+        let response = &mut self.responses[index];
+        response.times.record(at, tap);
+        response.arrivals.extend(is_arrival(tap).then_some(at));
     }
 }
 

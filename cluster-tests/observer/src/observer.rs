@@ -31,8 +31,6 @@ pub struct Settings {
     /// Whether several callees ring at once. Their INVITEs may then leave until the cluster has
     /// acknowledged an answer.
     pub forks: bool,
-    /// Whether a peer has `max_calls`, and its calls come close to that.
-    pub has_call_limit: bool,
     /// Whether only one of three nodes fails at a time, and the address follows their readiness.
     /// The exemptions for partitions do not apply then.
     pub is_one_fault: bool,
@@ -54,7 +52,6 @@ impl Default for Settings {
             streams_until_hangup: false,
             redials: false,
             forks: false,
-            has_call_limit: false,
             is_one_fault: false,
             is_strict: false,
             has_callees: true,

@@ -220,9 +220,7 @@ impl Script {
 fn each_exemption_quotes_the_guarantees() {
     let pages = concat!(
         include_str!("../../../docs/guarantees.md"),
-        include_str!("../../../docs/contributing/partitions.md"),
-        include_str!("../../../docs/queues.md"),
-        include_str!("../../../docs/configuration.md")
+        include_str!("../../../docs/contributing/partitions.md")
     );
     let words = pages.split_whitespace();
     let guarantees = words.collect::<Vec<_>>().join(" ");

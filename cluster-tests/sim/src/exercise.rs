@@ -112,7 +112,7 @@ impl Exercise {
                 RejectionReason::Owner { .. } => self.refused_owner += 1,
                 RejectionReason::NoCopy => {}
             },
-            Frame::Relay(_) => self.relays += 1,
+            Frame::Relay(_) | Frame::LateRelay(_) => self.relays += 1,
             Frame::Egress(_) => self.egress += 1,
             _ => {}
         }

@@ -7,9 +7,9 @@
 //!
 //! Counts cannot drift, because no shard keeps a running total for the others. The local count
 //! covers the calls that this shard runs, and a call's replicated record names its peers, so its
-//! next owner counts it again. The remote count is the sum of the live members' latest reports.
-//! `max_cps` is divided among the shards according to the call attempts per second that they
-//! report.
+//! next owner counts it again. The remote count is the sum of the live members' latest reports,
+//! less the calls that they have lost in takeovers. `max_cps` is divided among the shards according
+//! to the call attempts per second that they report.
 //!
 //! One shard pings each peer with OPTIONS, and the others adopt its list of down addresses.
 //!
@@ -24,6 +24,7 @@ mod local_domains;
 mod outages;
 mod registrations;
 mod servers;
+mod takeovers;
 mod timed_addresses;
 mod timeouts;
 
@@ -31,7 +32,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use callring_base::flow::{Flow, Transport};
-use callring_base::ids::MemberId;
+use callring_base::ids::NodeId;
 use callring_base::peer::{AddressSet, PeerName, PeerReport, PeerReportMap, PeerRules};
 use callring_base::time::{Duration, Instant};
 use callring_sip::dialog::next_hop_of;
@@ -43,6 +44,7 @@ use self::call_rate::CallRate;
 use self::outages::Outages;
 use self::registrations::Registrations;
 use self::servers::Servers;
+use self::takeovers::Takeovers;
 use self::timed_addresses::TimedAddresses;
 use crate::source::Source;
 
@@ -90,8 +92,9 @@ pub struct PeerTable {
     local_domains: Vec<String>,
     /// See [`PeerTable::has_egress_rules`].
     has_egress_rules: bool,
-    /// Whether any entry has inherited calls.
-    has_inherited: bool,
+    takeovers: Takeovers,
+    /// The calls with each peer that the next report leaves out.
+    withheld: BTreeMap<String, u32>,
     /// The latest report that was sent. An identical one is not sent again.
     last_report: PeerReportMap,
     last_report_at: Instant,
@@ -107,9 +110,6 @@ struct PeerEntry {
     calls: u32,
     /// This shard's recent calls, for `max_cps`.
     rate: CallRate,
-    /// The calls that this shard has taken over from each failed member whose last report still
-    /// counts them.
-    inherited: BTreeMap<MemberId, u32>,
     /// The merged reports of the other shards and members.
     remote: PeerReport,
     /// The addresses that do not respond to OPTIONS.
@@ -172,7 +172,6 @@ impl PeerEntry {
             rules,
             calls: 0,
             rate: CallRate::new(),
-            inherited: BTreeMap::new(),
             remote: PeerReport::default(),
             failing_pings: Vec::new(),
             pings: false,
@@ -192,7 +191,6 @@ impl PeerEntry {
 
         self.calls = previous.calls;
         self.rate = previous.rate;
-        self.inherited = previous.inherited;
         self.remote = previous.remote;
 
         // Without pings, a down address would never be marked up again.
@@ -216,30 +214,6 @@ impl PeerEntry {
     /// The peer's host names, each with the addresses that it resolves to.
     fn host_names(&self) -> impl Iterator<Item = (&PeerName, &ResolvedAddresses)> {
         self.rules.names.iter().zip(&self.resolved)
-    }
-
-    /// Returns the number of this shard's calls that no other report counts.
-    fn unreported_calls(&self) -> u32 {
-        self.calls.saturating_sub(self.inherited.values().sum())
-    }
-
-    /// Checks whether one more call may start, in addition to `pending` calls that are not counted
-    /// yet.
-    fn check_limits(&self, pending: u32, now: Instant) -> Result<(), PeerLimitExceeded> {
-        let calls = self
-            .unreported_calls()
-            .saturating_add(self.remote.calls)
-            .saturating_add(pending);
-        if self.rules.max_calls.is_some_and(|max| calls >= max) {
-            return Err(PeerLimitExceeded::Calls);
-        }
-
-        if let Some(max_cps) = self.rules.max_cps
-            && !self.rate.allows(max_cps, &self.remote.rates, pending, now)
-        {
-            return Err(PeerLimitExceeded::Rate);
-        }
-        Ok(())
     }
 
     /// Returns the peer's configured and resolved destinations. If the peer has an outbound proxy,
@@ -289,7 +263,7 @@ impl PeerEntry {
         let rate = self.rate.demand(now);
         let reports_rate = self.rules.max_cps.is_some() && rate > 0;
         PeerReport {
-            calls: self.unreported_calls(),
+            calls: self.calls,
             rates: if reports_rate { vec![rate] } else { Vec::new() },
             down: self.pings.then(|| self.failing_pings.clone()),
         }
@@ -339,7 +313,8 @@ impl PeerTable {
     pub fn new(rules: Vec<PeerRules>) -> Self {
         Self {
             has_egress_rules: rules.iter().any(has_egress_rules),
-            has_inherited: false,
+            takeovers: Takeovers::default(),
+            withheld: BTreeMap::new(),
             indexes: index_by_name(&rules),
             overloaded: TimedAddresses::default(),
             servers: Servers::default(),
@@ -353,6 +328,14 @@ impl PeerTable {
             last_report_at: Instant::from_nanos(0),
             next_report: None,
         }
+    }
+
+    /// Sets the node that has this table, by which other nodes name it in their reports.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn on_node(mut self, node: NodeId) -> Self {
+        self.takeovers.node = node;
+        self
     }
 
     /// Returns the status of each peer, in configuration order.
@@ -382,8 +365,32 @@ impl PeerTable {
         pending: u32,
         now: Instant,
     ) -> Result<(), PeerLimitExceeded> {
-        self.entry(peer)
-            .map_or(Ok(()), |entry| entry.check_limits(pending, now))
+        let Some(entry) = self.entry(peer) else {
+            return Ok(());
+        };
+
+        let calls = || self.counted_calls(peer, now).saturating_add(pending);
+        if entry.rules.max_calls.is_some_and(|max| calls() >= max) {
+            return Err(PeerLimitExceeded::Calls);
+        }
+
+        if let Some(max_cps) = entry.rules.max_cps
+            && !entry
+                .rate
+                .allows(max_cps, &entry.remote.rates, pending, now)
+        {
+            return Err(PeerLimitExceeded::Rate);
+        }
+        Ok(())
+    }
+
+    /// Returns the number of calls with `peer` in the whole cluster, as far as they are reported.
+    #[must_use]
+    pub fn counted_calls(&self, peer: &str, now: Instant) -> u32 {
+        self.entry(peer).map_or(0, |entry| {
+            let total = entry.calls.saturating_add(entry.remote.calls);
+            total.saturating_sub(self.takeovers.lost_calls(peer, total, now))
+        })
     }
 
     /// Returns the number of this shard's calls with `peer`.
@@ -629,32 +636,25 @@ impl PeerTable {
         *calls = calls.saturating_add(1);
     }
 
-    /// Notes that a counted call with `peer` comes from a failed member, whose report has it too.
-    pub fn inherit(&mut self, peer: &str, from: MemberId) {
-        if let Some(entry) = self.entry_mut(peer) {
-            *entry.inherited.entry(from).or_default() += 1;
-            self.has_inherited = true;
+    /// Notes that a call with `peer` comes from a node that does not respond.
+    #[doc(hidden)]
+    pub fn on_takeover(&mut self, peer: &str, from: NodeId, now: Instant) {
+        self.takeovers.on_takeover(peer, from);
+        self.schedule_report(now);
+    }
+
+    /// Notes that all calls of `node` are being taken over.
+    #[doc(hidden)]
+    pub fn on_node_failure(&mut self, node: NodeId, now: Instant) {
+        if !self.peers.is_empty() {
+            self.takeovers.on_failure(node, now);
         }
     }
 
-    /// Returns whether [`Self::retain_inherited`] has anything to check.
-    #[must_use]
-    pub const fn has_inherited(&self) -> bool {
-        self.has_inherited
-    }
-
-    /// Counts the calls from each member in full again, unless its report is still outdated.
-    pub fn retain_inherited(&mut self, is_outdated: impl Fn(MemberId) -> bool, now: Instant) {
-        let mut has_changed = false;
-        self.has_inherited = false;
-        for PeerEntry { inherited, .. } in &mut self.peers {
-            let count = inherited.len();
-            inherited.retain(|member, _| is_outdated(*member));
-            has_changed |= inherited.len() < count;
-            self.has_inherited |= !inherited.is_empty();
-        }
-
-        if has_changed {
+    /// Notes which of the nodes in those two notifications respond again.
+    #[doc(hidden)]
+    pub fn update_absences(&mut self, is_absent: impl Fn(NodeId) -> bool, now: Instant) {
+        if self.takeovers.update(is_absent, now) {
             self.schedule_report(now);
         }
     }
@@ -731,6 +731,7 @@ impl PeerTable {
     pub fn on_reports(&mut self, reports: &PeerReportMap) {
         self.servers.on_reports(reports);
         self.registrations.on_reports(reports);
+        self.takeovers.on_reports(reports);
         self.overloaded
             .on_report(reports.addresses(AddressSet::Overloaded));
         for entry in &mut self.peers {
@@ -789,6 +790,12 @@ impl PeerTable {
         self.next_report
     }
 
+    /// Leaves one call with `peer` out of the report that is due. Another report follows it.
+    #[doc(hidden)]
+    pub fn withhold(&mut self, peer: &str) {
+        *self.withheld.entry(peer.to_owned()).or_default() += 1;
+    }
+
     /// Returns the report for other shards and members, if one is due and differs from the last.
     pub fn take_due_report(&mut self, now: Instant) -> Option<PeerReportMap> {
         if self.next_report.is_none_or(|at| at > now) {
@@ -796,10 +803,14 @@ impl PeerTable {
         }
 
         let mut reports = PeerReportMap::default();
+        let withheld = std::mem::take(&mut self.withheld);
         for entry in &self.peers {
-            reports
-                .peers
-                .insert(entry.rules.name.clone(), entry.report(now));
+            let name = &entry.rules.name;
+            let mut report = entry.report(now);
+            report.calls = report
+                .calls
+                .saturating_sub(withheld.get(name).copied().unwrap_or(0));
+            reports.peers.insert(name.clone(), report);
         }
         if let Some(report) = self.overloaded.report(now) {
             reports.address_sets.insert(AddressSet::Overloaded, report);
@@ -815,9 +826,11 @@ impl PeerTable {
 
         let deadlines = [
             is_decaying.then(|| now + DECAY_INTERVAL),
+            (!withheld.is_empty()).then(|| now + REPORT_INTERVAL),
             self.overloaded.next_deadline(),
             servers_deadline,
             self.registrations.report(&mut reports, now),
+            self.takeovers.report(&mut reports, now),
         ];
         self.next_report = deadlines.into_iter().flatten().min();
 

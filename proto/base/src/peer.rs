@@ -15,7 +15,8 @@ use std::time::Duration;
 pub use self::drain::{DrainMode, DrainSetting};
 pub use self::port_check::{PORT_CHECK_TASK, TCP_PORT_CHECK_TASK};
 pub use self::report::{
-    AddressSet, Counter, PeerReport, PeerReportMap, RegistrationReport, Substitution, merge_reports,
+    AddressSet, CallsByNode, Counter, PeerReport, PeerReportMap, RegistrationReport, Substitution,
+    merge_reports,
 };
 
 /// How long the calls of an unresponsive server are kept if no other server can replace it. It is

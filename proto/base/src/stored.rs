@@ -9,7 +9,9 @@
 //! | [`AddressSet`] | one of [`ADDRESS_SETS`] | `down` |
 //! | [`DrainSetting`] | `drain ADDRESS` | `calls`: the version, then two bits for the mode |
 //! | [`RegistrationReport`] | `registration PEER` | `down`: the server; `calls`: 1 after a 403 |
+//! | [`PeerReportMap::taken_over`] | `taken NODE PEER` | `calls` |
 
+use crate::ids::NodeId;
 use crate::peer::{
     AddressSet, Counter, DrainMode, DrainSetting, PeerReport, PeerReportMap, RegistrationReport,
     Substitution,
@@ -64,6 +66,11 @@ impl PeerReportMap {
             };
             entries.push((format!("\tregistration {peer}"), report));
         }
+        for (peer, by_node) in &self.taken_over {
+            for (NodeId(node), calls) in by_node {
+                entries.push((format!("\ttaken {node} {peer}"), with_calls(*calls)));
+            }
+        }
         entries
     }
 
@@ -87,6 +94,9 @@ impl PeerReportMap {
                 has_rejected_call: report.calls > 0,
             };
             self.registrations.insert(peer.to_owned(), registration);
+        } else if let Some((node, peer)) = parse_taken(name).filter(|_| report.calls > 0) {
+            let by_node = self.taken_over.entry(peer.to_owned()).or_default();
+            by_node.insert(node, report.calls);
         } else if let Some((set, _)) = ADDRESS_SETS.iter().find(|(_, known)| *known == name) {
             self.address_sets
                 .insert(*set, report.down.unwrap_or_default());
@@ -120,6 +130,12 @@ fn parse_counter(name: &str) -> Option<Counter> {
         }
         _ => None,
     }
+}
+
+/// Parses the node and the peer of an entry for calls that were taken over.
+fn parse_taken(name: &str) -> Option<(NodeId, &str)> {
+    let (node, peer) = name.strip_prefix("taken ")?.split_once(' ')?;
+    Some((NodeId(node.parse().ok()?), peer))
 }
 
 fn encode_drain(setting: DrainSetting) -> u32 {

@@ -433,7 +433,11 @@ impl<HeldOutput> Cluster<HeldOutput> {
             Frame::Relay(relay) if relay.key == Forwarded::KEY => {
                 self.on_forwarded(shard, session, &relay, now);
             }
-            Frame::Relay(relay) => self.lookups().on_relay(from, relay, now),
+            Frame::Relay(relay) => self.lookups().on_relay(from, relay, 0, now),
+            Frame::LateRelay(late) => {
+                self.lookups()
+                    .on_relay(from, late.relay, late.waited_ms, now);
+            }
             Frame::NotOwner(not_owner) => self.on_not_owner(from, &not_owner, now),
             Frame::MergeRequest(request) => self.replicas().on_merge_request(shard, &request, now),
             Frame::MergeAck(ack) => {

@@ -23,6 +23,8 @@ pub(super) struct RoutedMessage {
     pub(super) hops: u8,
     /// When it arrived at this member.
     pub(super) since: Instant,
+    /// The milliseconds for which it had waited at other members by then.
+    pub(super) waited_ms: u32,
     /// The sender will abandon the call if it is reported as not found. This is false during call
     /// setup, when the message can start the call again.
     pub(super) not_found_is_final: bool,
@@ -35,6 +37,7 @@ impl RoutedMessage {
             message,
             hops: 0,
             since,
+            waited_ms: 0,
             not_found_is_final: true,
         }
     }
@@ -46,6 +49,7 @@ impl RoutedMessage {
             message,
             hops: 0,
             since,
+            waited_ms: 0,
             not_found_is_final: false,
         }
     }

@@ -278,6 +278,13 @@ impl Reporter {
         }
     }
 
+    /// Returns whether a value of the bucket has been set since its record has had this epoch.
+    #[must_use]
+    pub fn has_bucket(&self, index: u8, epoch: u32) -> bool {
+        let value = self.buckets.get(&index);
+        value.is_some_and(|value| value.epoch == epoch)
+    }
+
     /// Returns whether further outbound calls over this trunk must be refused.
     #[must_use]
     pub fn is_backlog_full(&self, trunk: &str) -> bool {

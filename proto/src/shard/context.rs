@@ -5,6 +5,7 @@
 //! see [`ShardContext::flows`], [`ShardContext::sender`], [`ShardContext::admission`] and
 //! [`ShardContext::authenticator`].
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -32,6 +33,7 @@ use super::common::{
     label,
 };
 use super::config::ShardConfig;
+use super::startup_hold::StartupHold;
 use super::trace::Tracer;
 use super::transport::{
     DnsLookups, FlowSelector, InboundRequest, Sender, TransportLayer, note_final_response,
@@ -44,8 +46,12 @@ pub(crate) const NO_REPLY: u64 = 0;
 /// The state that every component of a shard borrows.
 pub(crate) struct ShardContext {
     pub(crate) node: LocalNode,
+    /// Holds SIP and the queues back until the node has met the other members.
+    pub(crate) startup: StartupHold,
     pub(crate) apps: Apps,
     pub(crate) peers: PeerTable,
+    /// The calls that were counted for a peer during their setup, until they are reported.
+    pub(crate) unreported_calls: BTreeSet<CallId>,
     pub(crate) policy: Replication,
     /// The cluster layer: ownership, replication and held outputs.
     pub(crate) cluster: GatedCluster,
@@ -99,8 +105,12 @@ impl ShardContext {
 
         let mut cx = Self {
             ids: Identifiers::new(config.sealer, node.me().node, rng),
+            peers: PeerTable::new(config.apps.peers()).on_node(node.me().node),
             node,
-            peers: PeerTable::new(config.apps.peers()),
+            startup: StartupHold {
+                until: config.joined_by,
+            },
+            unreported_calls: BTreeSet::new(),
             auth: AuthState::default(),
             apps: config.apps,
             policy,
@@ -334,17 +344,6 @@ impl ShardContext {
                 );
             }
         }
-    }
-
-    /// Returns whether a member's report of its calls with peers still counts, although the member
-    /// does not respond.
-    pub(crate) fn has_outdated_report(&self, member: MemberId) -> bool {
-        self.node.view.is_live(member)
-            && self
-                .cluster
-                .connectivity()
-                .silent_members()
-                .contains(&member)
     }
 
     pub(crate) fn next_output(&mut self) -> Option<Output> {

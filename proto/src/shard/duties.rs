@@ -28,18 +28,20 @@ pub(crate) struct Duties {
 }
 
 impl Duties {
-    pub(crate) fn new(cx: &ShardContext, joined_by: Option<Instant>) -> Self {
+    pub(crate) fn new(cx: &ShardContext) -> Self {
         Self {
             pings: OptionsPings::default(),
             trunks: Trunks::new(cx),
             schedules: Schedules::new(cx),
-            startup: StartupHold { until: joined_by },
+            startup: StartupHold {
+                until: cx.startup.until,
+            },
         }
     }
 
     /// Reassigns the duties after a change of members or of peer addresses.
     pub(crate) fn reassign(&mut self, cx: &mut ShardContext, now: Instant) {
-        if !self.startup.poll_active(cx, now) {
+        if !self.startup.poll_active(&cx.node, now) {
             self.pings.update(cx, now);
             self.trunks.reassign(cx, now);
         }

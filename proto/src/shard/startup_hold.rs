@@ -5,7 +5,7 @@
 use callring_base::time::{Duration, Instant};
 use callring_cluster::recovery::RecoveryState;
 
-use super::context::ShardContext;
+use super::common::LocalNode;
 
 /// While a restarted member waits for the others before it restores calls from its store, the hold
 /// is extended by this much at a time.
@@ -20,13 +20,12 @@ pub(crate) struct StartupHold {
 impl StartupHold {
     /// Extends or ends the hold, and returns whether SIP must still be dropped. Senders retransmit
     /// (RFC 3261 17.1.1.2), and by then the other members can be queried.
-    pub(crate) fn poll_active(&mut self, cx: &ShardContext, now: Instant) -> bool {
+    pub(crate) fn poll_active(&mut self, node: &LocalNode, now: Instant) -> bool {
         let Some(until) = self.until else {
             return false;
         };
 
-        if cx
-            .node
+        if node
             .view
             .live()
             .any(|member| member.meta.recovery.is_waiting())
@@ -34,7 +33,7 @@ impl StartupHold {
             // A message could belong to a call that the waiting member has yet to restore from its
             // store, and that no running member knows (PROTOCOL.md rule 31).
             self.until = Some(until.max(now + COLD_START_EXTENSION));
-        } else if now >= until || has_joined(cx) || is_standalone(cx) {
+        } else if now >= until || has_joined(node) || is_standalone(node) {
             self.until = None;
         }
         self.until.is_some()
@@ -43,26 +42,21 @@ impl StartupHold {
 
 /// Returns whether this node has no cluster address, so that it waits only for its own store. Its
 /// cold start state arrives with its metadata (`known`).
-fn is_standalone(cx: &ShardContext) -> bool {
-    let me = cx.node.view.member(cx.node.me());
+fn is_standalone(node: &LocalNode) -> bool {
+    let me = node.view.member(node.me());
     me.is_some_and(|me| me.known && me.cluster_addr.ip().is_unspecified())
 }
 
 /// Returns whether another member is alive, and all live members are linked and have published
 /// their metadata. A member without metadata (`known`) is not on the hash ring yet, so the INVITE
 /// transactions that it remembers would be looked up at another member.
-fn has_joined(cx: &ShardContext) -> bool {
-    let me = cx.node.me();
-    let mut others = cx
-        .node
-        .view
-        .live()
-        .filter(|member| member.id != me)
-        .peekable();
+fn has_joined(node: &LocalNode) -> bool {
+    let me = node.me();
+    let mut others = node.view.live().filter(|member| member.id != me).peekable();
 
     // A node with a store has already waited for the others.
-    let own = cx.node.view.member(me);
+    let own = node.view.member(me);
     let has_waited = own.is_some_and(|own| own.meta.recovery != RecoveryState::NoStore);
     (has_waited || others.peek().is_some())
-        && others.all(|member| member.known && cx.node.has_had_link_to(member.id))
+        && others.all(|member| member.known && node.has_had_link_to(member.id))
 }

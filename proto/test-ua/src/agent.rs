@@ -92,6 +92,8 @@ pub struct Agent {
     pub(super) sends_ringing: bool,
     /// Whether incoming calls wait for [`Agent::respond`].
     pub(super) holds_calls: bool,
+    /// Whether [`Agent::retransmit_rejections`] was called.
+    pub(super) retransmits_rejections: bool,
     /// The INVITEs of those calls, with their sources.
     pub(super) held_invites: HashMap<CallNo, (Message, SocketAddr)>,
     /// Whether [`Agent::set_strict`] was called.
@@ -135,6 +137,7 @@ impl Agent {
             accepts_calls: false,
             sends_ringing: false,
             holds_calls: false,
+            retransmits_rejections: false,
             held_invites: HashMap::new(),
             is_strict: false,
             lost_at: None,
@@ -151,6 +154,11 @@ impl Agent {
     pub fn hold_calls(&mut self) {
         self.accepts_calls = true;
         self.holds_calls = true;
+    }
+
+    /// Retransmits the rejection of a pending call until its ACK arrives (RFC 3261 17.2.1).
+    pub fn retransmit_rejections(&mut self) {
+        self.retransmits_rejections = true;
     }
 
     /// Enables early dialogs (RFC 3261 12.1.2) and the rejection of overlapping offers (14.2).

@@ -127,10 +127,12 @@ impl Agent {
             sdp_call,
             self.is_strict,
         );
+        let is_rejection = status >= 300 && call.is_some() && request.to_tag().is_none();
+        let is_repeated = status == 200 || (is_rejection && self.retransmits_rejections);
         let response = EncodedResponse {
             status,
             bytes,
-            needs_ack: status == 200 && is_invite,
+            needs_ack: is_invite && is_repeated,
         };
         self.transmit(now, source, request, response, incoming);
     }

@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use callring_proto::app::{CdrSink, EndedBy, Reason, TaskError};
 use callring_proto::base::cdr::{AgedCdr, CdrReceipt};
-use callring_testkit::{MS, SECOND, World};
+use callring_proto::cluster::view::MemberInfo;
+use callring_testkit::{ANSWER, MS, Request, SECOND, World};
+
+use super::originate::originate;
 
 /// A cluster, and the CDRs that its sinks have confirmed.
 struct Site {
@@ -236,6 +239,62 @@ fn bye_that_waits_for_a_takeover_does_not_lengthen_the_bill() {
     site.world.thaw(1, (0, 1), |_| {});
     let billed = billed_ms(&mut site);
     assert!(billed.abs_diff(1_100) < 50, "{billed}");
+}
+
+/// Keeps the message that `ingress` has just received there for 3 s.
+fn hold_at(site: &mut Site, ingress: usize) {
+    site.world.freeze(ingress);
+    site.run(3 * SECOND);
+    site.world.thaw(ingress, (0, 1), |_| {});
+}
+
+/// Returns the billed time of a call of 1.1 s whose BYE waits at `ingress` for the takeover.
+fn billed_after_held_bye(mut site: Site, ingress: usize) -> u32 {
+    let tag = site.world.establish("");
+    site.world.kill(0);
+    site.world.send(ingress, "BYE", "c", 2, "b", &tag);
+    hold_at(&mut site, ingress);
+    billed_ms(&mut site)
+}
+
+#[test]
+fn bye_that_is_relayed_to_the_successor_does_not_lengthen_the_bill() {
+    for ingress in [1, 2] {
+        let billed = billed_after_held_bye(Site::new(3), ingress);
+        assert!(billed.abs_diff(1_100) < 50, "node {ingress}: {billed}");
+    }
+}
+
+#[test]
+fn wait_of_a_message_is_not_sent_while_a_member_cannot_read_it() {
+    let billed = [1, 2].map(|ingress| {
+        let mut site = Site::new(3);
+        let release = |info: &mut MemberInfo| info.meta.version = "0.1.2".into();
+        site.world.change(3 - ingress, release);
+        billed_after_held_bye(site, ingress)
+    });
+    assert!(billed.iter().any(|ms| *ms > 4_000), "{billed:?}");
+}
+
+#[test]
+fn callees_answer_that_waits_for_a_takeover_does_not_shorten_the_bill() {
+    for ingress in [1, 2] {
+        let mut site = Site::new(3);
+        originate(&mut site.world, 0, "sip:b@192.0.2.20:5080");
+        assert_eq!(site.world.advance(20 * MS), "INVITE");
+        let invite = site.world.last().clone();
+
+        site.world.kill(0);
+        let extra = "To-tag: b\nContact: <sip:b@192.0.2.20:5090>\n";
+        site.world.respond(ingress, &invite, 200, extra, ANSWER);
+        hold_at(&mut site, ingress);
+        site.run(5 * SECOND);
+
+        let bye = Request::from_callee("192.0.2.20:5090", &invite, "BYE", 1);
+        site.world.datagram(ingress, bye.contact(""));
+        let billed = billed_ms(&mut site);
+        assert!(billed.abs_diff(8_000) < 50, "node {ingress}: {billed}");
+    }
 }
 
 #[test]

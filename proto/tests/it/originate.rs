@@ -125,6 +125,22 @@ fn rejected_originated_call_leaves_no_state() {
 }
 
 #[test]
+fn rejection_is_acknowledged_only_when_a_successor_would_know_of_it() {
+    let (mut world, _, invite) = ringing();
+    world.cut_off(&[0]);
+    for _ in 0..2 {
+        let sent = callee(&mut world, 0, &invite, 486);
+        assert!(!sent.contains("ACK"), "{sent}");
+    }
+
+    world.kill(0);
+    callee(&mut world, 1, &invite, 486);
+    world.advance(SECOND);
+    assert_eq!(world.latest("ACK").message.call_id(), invite.call_id());
+    assert_eq!(world.total(|summary| summary.calls_owned), 0);
+}
+
+#[test]
 fn invalid_originate_is_rejected() {
     let rejected = |world: &mut World, order: &str, why: &str| {
         originate(world, 0, order);

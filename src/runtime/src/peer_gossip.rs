@@ -99,7 +99,8 @@ pub(crate) struct ReportTracker {
 
 impl ReportTracker {
     /// Returns this node's aggregate if it has changed, and records it as published.
-    /// A peer that has become idle has an empty report, which replaces the published one.
+    /// A peer that has become idle has an empty report, which replaces the published one. Likewise,
+    /// a number of calls that were taken over becomes zero.
     pub(crate) fn take_own_change(&mut self, peer_reports: &PeerReports) -> Option<PeerReportMap> {
         let mut node_reports = peer_reports.node_aggregate();
         if node_reports == self.published {
@@ -109,6 +110,12 @@ impl ReportTracker {
         let before = std::mem::replace(&mut self.published, node_reports.clone());
         for name in before.peers.into_keys() {
             node_reports.peers.entry(name).or_default();
+        }
+        for (name, by_node) in before.taken_over {
+            let current = node_reports.taken_over.entry(name).or_default();
+            for node in by_node.into_keys() {
+                current.entry(node).or_default();
+            }
         }
         Some(node_reports)
     }
@@ -131,8 +138,9 @@ impl ReportTracker {
         let live_member_reports = members
             .iter()
             .filter(|(member, _)| is_live(*member))
-            .map(|(_, report)| report);
-        let of_other_members = peer_reports.update_members(&merge_reports(live_member_reports));
+            .map(|(member, report)| report.of_node(member.node));
+        let live_member_reports = Vec::from_iter(live_member_reports);
+        let of_other_members = peer_reports.update_members(&merge_reports(&live_member_reports));
 
         self.sent.resize_with(shards, Arc::default);
         let mut changed = Vec::new();
@@ -281,6 +289,20 @@ mod tests {
             .insert(AddressSet::Overloaded, Vec::new());
         peer_reports.set_shard_reports(0, overload);
         assert!(is_urgent());
+    }
+
+    #[test]
+    fn calls_that_were_taken_over_are_withdrawn() {
+        let taken = |calls| PeerReportMap {
+            taken_over: [("trunk".to_owned(), [(NodeId::of("b"), calls)].into())].into(),
+            ..PeerReportMap::default()
+        };
+        let (peer_reports, mut tracker) = (PeerReports::default(), ReportTracker::default());
+        peer_reports.set_shard_reports(0, taken(2));
+        assert_eq!(tracker.take_own_change(&peer_reports), Some(taken(2)));
+
+        peer_reports.set_shard_reports(0, PeerReportMap::default());
+        assert_eq!(tracker.take_own_change(&peer_reports), Some(taken(0)));
     }
 
     /// Each change is sent once, and a shard's aggregate excludes itself and dead members.

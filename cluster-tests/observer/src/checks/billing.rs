@@ -217,18 +217,19 @@ fn has_delayed_bye(judge: &Judge<'_>, call: &Call<'_>, billed: Duration) -> bool
 fn answer_times(judge: &Judge<'_>, call: &Call<'_>) -> Option<TimeRange> {
     let party = call.parties().next()?;
     let invite = party.invite?;
-    let answer = invite
-        .responses
-        .iter()
-        .find(|response| response.is_success())?
-        .times;
+    let mut responses = invite.responses.iter();
+    let response = responses.find(|response| response.is_success())?;
+    let answer = response.times;
     if !invite.from_endpoint {
-        // The node that has first received the 2xx may have had no owner in reach.
+        // As with a BYE, the node that has received the earlier copies may have failed.
         let acknowledged = party.acknowledged();
-        let delayed = acknowledged.filter(|at| judge.is_disturbed(answer.sent, *at));
+        let is_needed = |at: &Duration| {
+            acknowledged.is_some_and(|ack| *at <= ack) && judge.is_disturbed(answer.sent, *at)
+        };
+        let last_copy = response.arrivals.iter().copied().rfind(is_needed);
         return Some(TimeRange {
             earliest: answer.sent,
-            latest: delayed.or(answer.received).unwrap_or(answer.sent),
+            latest: last_copy.or(answer.received).unwrap_or(answer.sent),
         });
     }
 

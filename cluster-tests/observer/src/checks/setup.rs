@@ -70,17 +70,13 @@ pub(super) fn check_failure(judge: &mut Judge<'_>, call: &Call<'_>) {
         .all(|rang| rang > at);
     let may_fail_early = has_not_rung && !(is_one_kill && is_retransmitting);
     let early = early_failure(judge, call).filter(|_| may_fail_early);
-    let is_at_limit = status == 503 && judge.settings.has_call_limit && !faults.is_empty();
-    let counted_twice = is_at_limit.then_some(Exemption::CallsCountedTwice);
 
     let result = invite.outcome().map(|_| format!("got {status}"));
     let failure = Failure {
         check: Check::SetupFailed,
         at,
         text: format!("the INVITE {}", result.as_deref().unwrap_or("timed out")),
-        exemption: request_exemption(judge, call, invite, at)
-            .or(early)
-            .or(counted_twice),
+        exemption: request_exemption(judge, call, invite, at).or(early),
     };
     judge.fail(call, failure);
 }

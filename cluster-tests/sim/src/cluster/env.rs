@@ -188,7 +188,9 @@ impl Env {
         invariant: Invariant,
         violation: String,
     ) {
-        if let Some(exemption) = exemption {
+        if let Some(exemption) = exemption
+            && (!self.plan.is_one_fault || exemption.applies_to_one_fault())
+        {
             self.log(|| format!("exempt as {exemption:?}: {invariant:?}: {violation}"));
         }
         self.checker

@@ -56,6 +56,15 @@ pub(super) fn contains_history(emission: &Emission<'_>, history: &CallHistory) -
     None
 }
 
+/// Returns whether the message is a CANCEL whose transaction an owner has begun. Rule 22 repeats a
+/// CANCEL with other bytes.
+fn repeats_cancel(emission: &Emission<'_>, history: &CallHistory) -> bool {
+    *emission.message.method() == Method::Cancel
+        && history
+            .leg(emission)
+            .is_some_and(|leg| leg.cancelled.as_deref() == emission.message.branch())
+}
+
 /// G1: an output is replicated when it is released. `elsewhere` returns the call's records on all
 /// other nodes.
 pub(super) fn check_replicated(
@@ -67,12 +76,7 @@ pub(super) fn check_replicated(
     // A leg that has ended may have been removed from the record.
     let event = emission.leg.and(emission.event())?;
     let late = owner.ballot.epoch < history.epoch();
-    // Rule 22 repeats a CANCEL with other bytes, but in the same transaction.
-    let is_repeated = *emission.message.method() == Method::Cancel
-        && history
-            .leg(emission)
-            .is_some_and(|leg| leg.cancelled.as_deref() == emission.message.branch());
-    if !emission.fresh || is_repeated || late || emission.degraded {
+    if !emission.fresh || repeats_cancel(emission, history) || late || emission.degraded {
         return None;
     }
 
@@ -100,16 +104,12 @@ pub(super) fn one_per_epoch(emission: &Emission<'_>, history: &CallHistory) -> O
 /// A call that never had a replica is forgotten in the step that emits its last response.
 pub(super) fn only_owner_emits(emission: &Emission<'_>, history: &CallHistory) -> Option<String> {
     let event = emission.event()?;
-    // An owner's BYE to a server that has returned, and its CANCEL of a leg that rings late, can be
-    // repeated after the call has been purged.
-    let is_repeated = emission.message.is_request()
+    // The BYE to a server that has returned can be repeated after the call has been purged.
+    let repeats_bye = matches!(event, VisibleEvent::Request { ends: true, .. })
         && history
             .leg(emission)
-            .is_some_and(|leg| match emission.message.method() {
-                Method::Bye => leg.requests.values().any(|request| request.bye),
-                Method::Cancel => leg.cancelled.is_some(),
-                _ => false,
-            });
+            .is_some_and(|leg| leg.requests.values().any(|request| request.bye));
+    let is_repeated = repeats_bye || repeats_cancel(emission, history);
     (emission.owner().is_none() && emission.fresh && !history.degraded && !is_repeated)
         .then(|| format!("{event:?} was sent by a member that does not own the call"))
 }

@@ -222,7 +222,7 @@ impl TriggerFrame {
             | (Frame::Claim(_), Self::Claim)
             | (Frame::Promise(_), Self::Promise)
             | (Frame::Release(_), Self::Release)
-            | (Frame::Relay(_), Self::Relay)
+            | (Frame::Relay(_) | Frame::LateRelay(_), Self::Relay)
             | (Frame::Egress(_), Self::Egress) => true,
             (Frame::Batch(batch), _) => batch.records.iter().any(|record| match self {
                 Self::End => record.has_ended(),

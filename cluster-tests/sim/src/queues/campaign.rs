@@ -1,10 +1,11 @@
 //! Originates more calls than their trunk has channels, and checks how they are paced
-//! (QUEUES.md Q7). The endpoint checker judges an incoming call that the trunk refuses.
+//! (QUEUES.md Q7).
 
 use callring_proto::base::ids::CallId;
 use callring_proto::base::time::Instant;
 use callring_proto::io::ControlRequest;
 use callring_proto::shard::originate_once;
+use callring_proto::sip::Message;
 use serde_json::json;
 
 use super::application::CHANNELS;
@@ -18,8 +19,8 @@ use crate::remote::APP;
 use crate::ua::Host;
 
 const CALLS: usize = 16;
-/// The ring timeout. The carrier does not repeat a rejection that a fault has lost.
-const RING_S: u64 = 6;
+/// The ring timeout. It is long enough for the audit to find a call that has lost its rejection.
+const RING_S: u64 = 20;
 /// The channels that paced calls may use. They leave a fifth free.
 const PACED_CHANNELS: usize = (CHANNELS - CHANNELS.div_ceil(5)) as usize;
 
@@ -111,6 +112,16 @@ impl Campaign {
         for (index, leg) in legs.iter().enumerate() {
             check_channels(env, leg, &legs[..index]);
         }
+    }
+}
+
+/// Checks that a message does not refuse an incoming call for lack of a channel. The endpoint
+/// checker would excuse that during a fault, like any call that fails before its answer.
+pub(super) fn check_admission(env: &mut Env, message: &Message) {
+    if message.status() == Some(503) && message.header_named("Reason") == Some("Q.850;cause=34") {
+        let violation = format!("{} finds the trunk full", message.call_id());
+        let exemption = exemption(&env.plan, &(env.now..env.now));
+        env.report_unless(exemption, Invariant::CallsPaced, violation);
     }
 }
 

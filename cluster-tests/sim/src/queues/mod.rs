@@ -118,7 +118,6 @@ impl Workload for CallCentre {
             // calls. The reference model checks that no caller is hung up while it waits.
             application_hangs_up: true,
             forks: true,
-            has_call_limit: true,
             ..Settings::default()
         }
     }
@@ -153,6 +152,7 @@ impl Workload for CallCentre {
     fn on_sip_output(&mut self, env: &mut Env, node: usize, to: SocketAddr, message: &Message) {
         if env.reaches_endpoints(node) {
             self.history.on_sent(env, to, message);
+            campaign::check_admission(env, message);
         }
         env.send_to_ua(node, to, message);
     }

@@ -106,13 +106,11 @@ fn draw_call(env: &mut Env, index: usize) -> (String, Purpose, [Instant; 2]) {
 
 /// Draws all phones, and adds those that place a call to `history`.
 pub(super) fn draw_phones(env: &mut Env, history: &mut History) -> Vec<Phone> {
-    let carrier = Host::Carrier.address(0);
-    let mut phones = vec![Phone::new(
-        carrier,
-        "carrier",
-        String::new(),
-        Script::default(),
-    )];
+    let address = Host::Carrier.address(0);
+    let mut carrier = Phone::new(address, "carrier", String::new(), Script::default());
+    carrier.agent.retransmit_rejections();
+
+    let mut phones = vec![carrier];
     for agent in 0..AGENTS {
         let user = application::user(agent);
         let script = Script {

@@ -75,13 +75,16 @@ impl PeerReports {
                     continue;
                 }
 
-                live.push(&**reports);
+                live.push(match from.process == to.process {
+                    true => PeerReportMap::clone(reports),
+                    false => reports.of_node(member.node),
+                });
                 if self.published[from] != *reports {
                     self.outdated.push(reports.clone());
                 }
             }
 
-            let sum = merge_reports(live);
+            let sum = merge_reports(&live);
             if self.given.get(&to) != Some(&sum) {
                 let input = Inbound::Shard(to.shard, Input::Peers(Arc::new(sum.clone())));
                 env.push_input(env.now, (to.process.node, me), input);

@@ -28,6 +28,19 @@ fn assert_clean<D: Dimension>(first_seed: u64, fix: impl Fn(Option<D>) -> Select
     );
 }
 
+/// Runs seeds with one fault, each of which has the situation that it names.
+fn assert_seeds_clean(workload: Option<WorkloadKind>, seeds: &[(u64, &str)]) {
+    let selection = Selection {
+        workload,
+        is_one_fault: true,
+        ..Selection::default()
+    };
+    for (seed, situation) in seeds {
+        let violations = run(selection, *seed).violations;
+        assert!(violations.is_empty(), "{situation}: {violations:?}");
+    }
+}
+
 #[test]
 fn each_fault_is_clean() {
     assert_clean(0, |fault| Selection {
@@ -70,7 +83,7 @@ fn queues_keep_their_order_under_each_single_fault() {
         FaultKind::Unplug,
         FaultKind::Partition,
     ];
-    for (seed, fault) in (0..).zip(faults) {
+    for (seed, fault) in (0..8).zip(faults.into_iter().cycle()) {
         let selection = Selection {
             workload: Some(WorkloadKind::Queues),
             fault: Some(fault),
@@ -84,32 +97,25 @@ fn queues_keep_their_order_under_each_single_fault() {
     }
 
     assert!(
-        total.queued_callers > 60 && total.taken_callers > 0,
+        total.queued_callers > 120 && total.taken_callers > 0,
         "{total}"
     );
     assert!(
-        total.ranks_compared > 80 && total.full_trunks > 8,
+        total.ranks_compared > 200 && total.full_trunks > 16,
         "{total}"
     );
 }
 
 #[test]
 fn host_of_the_queues_misses_no_call() {
-    let selection = Selection {
-        workload: Some(WorkloadKind::Queues),
-        is_one_fault: true,
-        ..Selection::default()
-    };
-    for (seed, situation) in [
+    let seeds = [
         (81, "a restarted node has not met the others"),
         (395, "a round trip outlasts the retry interval"),
         (301, "a call that was taken over is not active yet"),
         (63, "a bucket's owner lacks its value after a partition"),
         (967, "an agent logs in during a call whose owner then fails"),
-    ] {
-        let violations = run(selection, seed).violations;
-        assert!(violations.is_empty(), "{situation}: {violations:?}");
-    }
+    ];
+    assert_seeds_clean(Some(WorkloadKind::Queues), &seeds);
 }
 
 #[test]
@@ -136,19 +142,13 @@ fn mixed_versions_lose_no_call_when_a_node_is_killed_or_unplugged() {
 
 #[test]
 fn returning_node_sends_nothing_that_it_has_held() {
-    let selection = Selection {
-        is_one_fault: true,
-        ..Selection::default()
-    };
-    for (seed, held) in [
+    let seeds = [
         (189, "the 487 of a call that the others have rejected"),
         (463, "the fallback response of a replaced call"),
         (544, "a retransmission"),
         (802, "a REGISTER from before a long pause"),
-    ] {
-        let violations = run(selection, seed).violations;
-        assert!(violations.is_empty(), "{held}: {violations:?}");
-    }
+    ];
+    assert_seeds_clean(None, &seeds);
 }
 
 #[test]

@@ -5,6 +5,21 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use super::DrainSetting;
+use crate::ids::NodeId;
+
+/// Numbers of calls, by the name of their peer and by a node.
+pub type CallsByNode = BTreeMap<String, BTreeMap<NodeId, u32>>;
+
+/// Adds the numbers of `other` to those of `sum`.
+fn add_calls(sum: &mut CallsByNode, other: &CallsByNode) {
+    for (peer, by_node) in other {
+        let sums = sum.entry(peer.clone()).or_default();
+        for (node, calls) in by_node {
+            let sum = sums.entry(*node).or_default();
+            *sum = sum.saturating_add(*calls);
+        }
+    }
+}
 
 /// Everything that a shard, a member or several members report about peers and their servers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -20,6 +35,11 @@ pub struct PeerReportMap {
     pub drains: BTreeMap<SocketAddr, DrainSetting>,
     /// The state of the registration with each peer that has several servers, by the peer's name.
     pub registrations: BTreeMap<String, RegistrationReport>,
+    /// The calls that were taken over from each node, whose own report may still count them.
+    pub taken_over: CallsByNode,
+    /// The share of each other node in the calls of `peers`. The receiver of their reports derives
+    /// it in [`PeerReportMap::of_node`], and it is not gossiped.
+    pub shares: CallsByNode,
 }
 
 impl PeerReportMap {
@@ -33,6 +53,17 @@ impl PeerReportMap {
     #[must_use]
     pub fn addresses(&self, set: AddressSet) -> &[SocketAddr] {
         self.address_sets.get(&set).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns these reports, with their calls attributed to the other node that has sent them.
+    #[must_use]
+    pub fn of_node(&self, node: NodeId) -> Self {
+        let busy = self.peers.iter().filter(|(_, report)| report.calls > 0);
+        let shares = busy.map(|(name, report)| (name.clone(), [(node, report.calls)].into()));
+        Self {
+            shares: shares.collect(),
+            ..self.clone()
+        }
     }
 
     /// Merges the reports of another shard or member into these.
@@ -60,6 +91,8 @@ impl PeerReportMap {
             merged.server = merged.server.max(report.server);
             merged.has_rejected_call |= report.has_rejected_call;
         }
+        add_calls(&mut self.taken_over, &other.taken_over);
+        add_calls(&mut self.shares, &other.shares);
     }
 }
 

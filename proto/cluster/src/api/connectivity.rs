@@ -74,6 +74,15 @@ impl<HeldOutput> Connectivity<'_, HeldOutput> {
         members
     }
 
+    /// Returns whether the member on `node` has a silent shard, or is down and may return.
+    #[must_use]
+    pub fn is_absent(&self, node: NodeId) -> bool {
+        self.cx.view().node(node).is_some_and(|info| {
+            let mut silent = self.cx.detector.silent();
+            info.state == MemberState::Down || silent.any(|shard| shard.member == info.id)
+        })
+    }
+
     /// Returns each member's smoothed round-trip time in microseconds.
     #[must_use]
     pub fn round_trips(&self) -> Vec<(MemberId, u64)> {

@@ -12,7 +12,7 @@ mod routing;
 mod setup;
 mod store;
 
-use callring_base::ids::CallId;
+use callring_base::ids::{CallId, MemberId};
 use callring_base::time::{Duration, Instant};
 pub use connectivity::{Connectivity, ConnectivityMut, Outage};
 pub use owned::{Owned, OwnedMut};
@@ -116,6 +116,11 @@ impl<HeldOutput> Cluster<HeldOutput> {
         self.records.count_gauges(&self.cx, budget)
     }
 
+    /// Returns the live members all of whose calls are adopted (PROTOCOL.md rule 34).
+    pub fn failed_members(&mut self) -> Vec<MemberId> {
+        self.maintenance().failed_members()
+    }
+
     /// Returns the counters.
     #[must_use]
     pub fn stats(&self) -> &Stats {
@@ -155,9 +160,9 @@ impl<HeldOutput> Cluster<HeldOutput> {
         self.cx.is_congested() || self.lookups.has_named_backlog(&self.records)
     }
 
-    /// Returns how long the message of the delivery that was just polled has waited at this member.
+    /// Returns how long the message of the delivery that was just polled has waited in the cluster.
     #[must_use]
     pub fn delivery_wait(&self, now: Instant) -> Duration {
-        now.since(self.cx.effects.received_at.unwrap_or(now))
+        self.cx.effects.delivery_wait(now)
     }
 }

@@ -7,14 +7,22 @@ use crate::effect::Effect;
 use crate::message_queue::{MessageQueue, RoutedMessage};
 use crate::wire::{Address, Frame};
 use callring_base::ids::CallId;
-use callring_base::time::Instant;
+use callring_base::time::{Duration, Instant};
+
+/// When a message reached this member.
+#[derive(Clone, Copy, Debug)]
+struct Arrival {
+    at: Instant,
+    /// The milliseconds for which it had waited at other members by then.
+    waited_ms: u32,
+}
 
 /// An effect that has not been polled.
 #[derive(Debug)]
 struct QueuedEffect<HeldOutput> {
     effect: Effect<HeldOutput>,
-    /// For a delivery, when its message reached this member.
-    received_at: Option<Instant>,
+    /// For a delivery, the arrival of its message.
+    arrival: Option<Arrival>,
 }
 
 /// The pending effects of one shard, oldest first.
@@ -23,8 +31,8 @@ pub(crate) struct EffectQueue<HeldOutput> {
     /// The index of this shard, which is the source address of its frames.
     shard: u16,
     effects: VecDeque<QueuedEffect<HeldOutput>>,
-    /// If the effect that was polled last is a delivery, when its message reached this member.
-    pub(crate) received_at: Option<Instant>,
+    /// If the effect that was polled last is a delivery, the arrival of its message.
+    arrival: Option<Arrival>,
 }
 
 impl<HeldOutput> EffectQueue<HeldOutput> {
@@ -32,23 +40,27 @@ impl<HeldOutput> EffectQueue<HeldOutput> {
         Self {
             shard,
             effects: VecDeque::new(),
-            received_at: None,
+            arrival: None,
         }
     }
 
     pub(crate) fn push(&mut self, effect: Effect<HeldOutput>) {
         self.effects.push_back(QueuedEffect {
             effect,
-            received_at: None,
+            arrival: None,
         });
     }
 
     /// Delivers a message to a call that this member owns.
     pub(crate) fn deliver(&mut self, key: CallId, routed: RoutedMessage) {
-        let RoutedMessage { message, since, .. } = routed;
+        let arrival = Arrival {
+            at: routed.since,
+            waited_ms: routed.waited_ms,
+        };
+        let message = routed.message;
         self.effects.push_back(QueuedEffect {
             effect: Effect::Deliver { key, message },
-            received_at: Some(since),
+            arrival: Some(arrival),
         });
     }
 
@@ -60,20 +72,21 @@ impl<HeldOutput> EffectQueue<HeldOutput> {
     pub(crate) fn recall(&mut self, call: CallId, dropped: &mut u64) -> MessageQueue {
         let mut recalled = MessageQueue::default();
         for queued in std::mem::take(&mut self.effects) {
-            match (queued.effect, queued.received_at) {
-                (Effect::Deliver { key, message }, Some(since)) if key == call => {
-                    if !recalled.push(RoutedMessage::local(message, since)) {
+            match (queued.effect, queued.arrival) {
+                (Effect::Deliver { key, message }, Some(arrival)) if key == call => {
+                    let routed = RoutedMessage {
+                        waited_ms: arrival.waited_ms,
+                        ..RoutedMessage::local(message, arrival.at)
+                    };
+                    if !recalled.push(routed) {
                         *dropped += 1;
                     }
                 }
                 (Effect::Release { key, output, .. }, _) if key == call => {
                     self.push(Effect::Drop { key, output });
                 }
-                (effect, received_at) => {
-                    self.effects.push_back(QueuedEffect {
-                        effect,
-                        received_at,
-                    });
+                (effect, arrival) => {
+                    self.effects.push_back(QueuedEffect { effect, arrival });
                 }
             }
         }
@@ -82,8 +95,15 @@ impl<HeldOutput> EffectQueue<HeldOutput> {
 
     pub(crate) fn poll(&mut self) -> Option<Effect<HeldOutput>> {
         let queued = self.effects.pop_front()?;
-        self.received_at = queued.received_at;
+        self.arrival = queued.arrival;
         Some(queued.effect)
+    }
+
+    /// See [`crate::Cluster::delivery_wait`].
+    pub(crate) fn delivery_wait(&self, now: Instant) -> Duration {
+        self.arrival.map_or(Duration::ZERO, |arrival| {
+            now.since(arrival.at) + Duration::from_millis(arrival.waited_ms.into())
+        })
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -16,15 +16,16 @@
 use std::ops::Range;
 
 use callring_base::ids::{Ballot, CallId, MemberId};
-use callring_base::time::{Duration, Instant};
+use callring_base::time::{Duration, Instant, millis};
 use rand::RngExt as _;
 
 use super::LookupHandler;
 use super::lookup::{LookupPhase, RelayAttempt};
 use super::named_record::creates_missing_record;
-use crate::message_queue::{RoutedMessage, WAIT_MAX};
+use crate::message_queue::{RoutedMessage, WAIT_MAX, is_sip};
 use crate::records::{RecordEntry, Role};
-use crate::wire::{Frame, NotOwner, Relay, TakeOver};
+use crate::view::{MemberInfo, View};
+use crate::wire::{Frame, LateRelay, NotOwner, Relay, TakeOver};
 use crate::work_queue::{RateLimit, Work};
 
 /// The range of the random delay after a failed claim, in microseconds.
@@ -34,6 +35,8 @@ const RETRY_JITTER_US: Range<u64> = 2_000..12_000;
 const HOPS_MAX: u8 = 3;
 /// How long a relayed message is kept for resending.
 const RELAY_RETENTION: Duration = Duration::from_millis(250);
+/// A SIP message that has waited for this many milliseconds is relayed with that time.
+const LATE_MS: u32 = 20;
 /// How long an idle lookup is cached as a route.
 const ROUTE_RETENTION: Duration = Duration::from_secs(64);
 /// The maximum number of lookups cached as routes. Beyond that, a lookup is removed as soon as it
@@ -399,7 +402,8 @@ impl<HeldOutput> LookupHandler<'_, HeldOutput> {
         let lookup = self.lookups.open.get(&key);
         for routed in lookup.into_iter().flat_map(|lookup| lookup.queue.iter()) {
             self.cx.stats.relayed += 1;
-            self.cx.send(to, key, relay(key, routed));
+            let frame = relay(key, routed, self.cx.view(), now);
+            self.cx.send(to, key, frame);
         }
     }
 
@@ -414,7 +418,8 @@ impl<HeldOutput> LookupHandler<'_, HeldOutput> {
 
         self.await_receipt(key, to, now);
         self.cx.stats.relayed += 1;
-        self.cx.send(to, key, relay(key, routed));
+        let frame = relay(key, routed, self.cx.view(), now);
+        self.cx.send(to, key, frame);
     }
 
     /// Pings the member that messages are about to be relayed to, and waits for its echo.
@@ -444,7 +449,7 @@ impl<HeldOutput> LookupHandler<'_, HeldOutput> {
     // ---- receiving relayed messages ----
 
     /// Routes a relayed message further, or replies that this member is not the owner.
-    pub(crate) fn on_relay(&mut self, from: MemberId, relay: Relay, now: Instant) {
+    pub(crate) fn on_relay(&mut self, from: MemberId, relay: Relay, waited_ms: u32, now: Instant) {
         let key = relay.key;
         let hops = relay.hops.saturating_add(1);
         let role = self.records.role(key);
@@ -458,6 +463,7 @@ impl<HeldOutput> LookupHandler<'_, HeldOutput> {
             message: relay.message,
             hops,
             since: now,
+            waited_ms,
             not_found_is_final: true,
         };
 
@@ -476,10 +482,19 @@ impl<HeldOutput> LookupHandler<'_, HeldOutput> {
 }
 
 /// Builds the frame that relays a message.
-fn relay(key: CallId, routed: &RoutedMessage) -> Frame {
-    Frame::Relay(Relay {
+fn relay(key: CallId, routed: &RoutedMessage, view: &View, now: Instant) -> Frame {
+    let relay = Relay {
         key,
         hops: routed.hops,
         message: routed.message.clone(),
-    })
+    };
+    let waited_ms = millis(now.since(routed.since)).saturating_add(routed.waited_ms);
+
+    // Any member may be the witness that forwards the frame, so all must be able to read it.
+    let is_reader = |info: &MemberInfo| info.known && !info.meta.is_release_0_1();
+    if waited_ms >= LATE_MS && is_sip(&relay.message) && view.live().all(is_reader) {
+        Frame::LateRelay(LateRelay { relay, waited_ms })
+    } else {
+        Frame::Relay(relay)
+    }
 }

@@ -18,6 +18,7 @@ use callring_base::time::{Duration, Instant};
 use super::MaintenanceHandler;
 use crate::context::{ClusterContext, MemberShard};
 use crate::effect::Effect;
+use crate::view::MemberInfo;
 use crate::wire::{FailureHint, Frame};
 
 /// Silence that begins later than this after a hint is unrelated to it.
@@ -138,6 +139,18 @@ impl<HeldOutput> MaintenanceHandler<'_, HeldOutput> {
     fn on_failure_confirmed(&mut self, now: Instant) {
         self.scan_for_orphans(now);
         self.cx.effects.push(Effect::MemberFailed);
+    }
+
+    /// See [`crate::Cluster::failed_members`].
+    pub(crate) fn failed_members(&self) -> Vec<MemberId> {
+        let has_failed = |info: &&MemberInfo| {
+            let member = info.id;
+            let mut shards =
+                (0..info.meta.shards.max(1)).map(|shard| MemberShard { member, shard });
+            self.jobs.failures.is_confirmed(member) && shards.all(|shard| self.cx.is_cut_off(shard))
+        };
+        let failed = self.cx.view().live().filter(has_failed);
+        failed.map(|info| info.id).collect()
     }
 
     /// Clears the hint for a member that is responding again or is gone.

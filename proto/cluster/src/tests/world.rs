@@ -594,6 +594,7 @@ pub(super) fn key_of(frame: &wire::Frame) -> Option<CallId> {
         Frame::HandoverRequest(invite) => Some(invite.key),
         Frame::AntiEntropySummary(_) | Frame::Gaps(_) => Some(CallId::default()),
         Frame::Relay(relay) => Some(relay.key),
+        Frame::LateRelay(late) => Some(late.relay.key),
         Frame::NotOwner(not_owner) => Some(not_owner.key),
         // A default key keeps pings out of a call's trace.
         Frame::Ping(_) | Frame::Pong(_) => Some(CallId::default()),

@@ -211,6 +211,7 @@ kinds! {
     64 => Logins;
     65 => PeerConnection;
     66 => Queues;
+    67 => LateRelay;
 }
 
 /// Decodes one whole frame.

@@ -11,7 +11,7 @@ use super::logins::LoginReport;
 use super::named_record::{MergeAck, MergeRequest};
 use super::peer_connection::PeerConnection;
 use super::record::{Members, Record};
-use super::relay::{Egress, NotOwner, Relay, SignalAnswer};
+use super::relay::{Egress, LateRelay, NotOwner, Relay, SignalAnswer};
 use super::setup::{
     Abstention, OutcomeBatch, ReservationBatch, SilenceQuery, SilenceReply, Submit,
     TransactionQuery, TransactionReply, Verdicts,
@@ -73,6 +73,8 @@ pub enum Frame {
     MergeAck(MergeAck),
     /// A message for a call that the receiver is thought to own.
     Relay(Relay),
+    /// The same, for a message that has waited. Releases before 0.2.0 cannot read it.
+    LateRelay(LateRelay),
     /// The sender does not own the call.
     NotOwner(NotOwner),
     /// Asks the receiver to send a SIP message from its socket.

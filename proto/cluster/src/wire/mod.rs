@@ -28,7 +28,7 @@ pub use named_record::{MergeAck, MergeRequest};
 pub use peer_connection::{ConnectionSearch, PeerConnection};
 pub(crate) use record::PLACEHOLDER_OWNER;
 pub use record::{Ending, Lease, Members, Record};
-pub use relay::{Egress, NotOwner, Relay, RelayPayload, SignalAnswer};
+pub use relay::{Egress, LateRelay, NotOwner, Relay, RelayPayload, SignalAnswer};
 pub use setup::{
     Abstention, InviteOutcome, OutcomeBatch, Reservation, ReservationBatch, ReservationResult,
     SilenceQuery, SilenceReply, Submit, TransactionQuery, TransactionReply, Verdict, Verdicts,

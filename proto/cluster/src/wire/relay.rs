@@ -19,6 +19,15 @@ pub struct Relay {
     pub message: RelayPayload,
 }
 
+/// A [`Relay`] whose SIP message has waited for a takeover. The call is billed without that time.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LateRelay {
+    /// The message and its call.
+    pub relay: Relay,
+    /// The milliseconds for which it has waited at all members that it has passed.
+    pub waited_ms: u32,
+}
+
 /// A message that can be routed to a call.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RelayPayload {

@@ -27,6 +27,9 @@ const UNUSED_LIFETIME: Duration = Duration::from_mins(10);
 pub struct TrunkLimits {
     /// The number of its channels.
     pub max_calls: Option<u32>,
+    /// The calls that count against `max_calls` when an incoming call arrives. Gossip delays that
+    /// number, and that of a failed member can include calls that have ended.
+    pub counted_calls: u32,
     /// Its limit of new calls per second, less the rate of the calls that are not paced.
     pub free_rate: Option<u32>,
 }
@@ -60,8 +63,8 @@ impl Trunk {
     }
 
     fn has_room(&mut self, limits: TrunkLimits, now: Instant) -> bool {
-        let used =
-            self.calls() + self.granted + count_recent(&mut self.releases, RELEASE_DELAY, now);
+        let calls = self.calls() + count_recent(&mut self.releases, RELEASE_DELAY, now);
+        let used = calls.max(limits.counted_calls) + self.granted;
         let usable = |max: u32| (max - max.div_ceil(RESERVE_DIVISOR)).max(1);
         let rate = count_recent(&mut self.grants, RATE_WINDOW, now);
         limits.max_calls.is_none_or(|max| used < usable(max))

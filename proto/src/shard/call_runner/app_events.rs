@@ -345,6 +345,9 @@ impl CallRunner<'_> {
         if self.call.peers.len() < PEERS_PER_CALL_MAX {
             if self.call.index.is_counted {
                 self.cx.peers.begin(&peer, now);
+                if self.call.pending_setup.is_some() {
+                    self.cx.unreported_calls.insert(self.key);
+                }
             }
             self.call.peers.push((leg, peer));
         }

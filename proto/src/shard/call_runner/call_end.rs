@@ -25,11 +25,12 @@ impl CallRunner<'_> {
         millis(now.since(self.call.started))
     }
 
-    /// Returns the call's age now, and when this member received the current input.
+    /// Returns the call's age now, and when the cluster received the current input.
     pub(super) fn ages(&self, now: Instant) -> CallAges {
+        let now_ms = self.age_ms(now);
         CallAges {
-            now_ms: self.age_ms(now),
-            input_ms: self.age_ms(now - self.cx.input_wait),
+            now_ms,
+            input_ms: now_ms.saturating_sub(millis(self.cx.input_wait)),
         }
     }
 
@@ -62,7 +63,7 @@ impl CallRunner<'_> {
     pub(super) fn update_accounting(&mut self, now: Instant) -> bool {
         let ages = self.ages(now);
         let call = &mut *self.call;
-        call.accounting.update_answer(&call.sip, ages.now_ms);
+        call.accounting.update_answer(&call.sip, ages);
 
         let is_released = call.accounting.cdr.iter().any(|cdr| cdr.is_released);
         if call.sip.ended().is_none() && !(is_released && call.sip.is_legless()) {

@@ -24,7 +24,7 @@ use callring_app::internal_dialog::is_internal;
 use callring_app::{Event, TaskError};
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
-use callring_base::limits::{PEERS_PER_CALL_MAX, T1_X64};
+use callring_base::limits::{HELD_OUTPUTS_PER_CALL_MAX, PEERS_PER_CALL_MAX, T1_X64};
 use callring_base::time::{Duration, Instant, micros};
 use callring_sip::call::PendingLeg;
 use callring_sip::effect::{Class, Effect, Event as SipEvent, LegId, Outgoing};
@@ -209,6 +209,11 @@ impl CallRunner<'_> {
                     _ => self.send_trying(flow, bytes, now),
                 }
             }
+            Effect::Send { flow, bytes } if self.acks_rejection(leg, &flow, &bytes) => {
+                // Without the ACK, the callee retransmits its rejection and causes another.
+                let has_room = self.cx.cluster.owned(self.key).held() < HELD_OUTPUTS_PER_CALL_MAX;
+                return has_room.then_some(GatedOutput::Stateless(flow, bytes));
+            }
             Effect::Send { flow, bytes } => self.send(leg, flow, bytes, now),
             Effect::Ready(mut outgoing) => {
                 // If this member fails, only a successor can respond to the INVITE of an internal
@@ -228,6 +233,17 @@ impl CallRunner<'_> {
             Effect::Event(event) => self.deliver_event(leg, app_event(*event), now),
         }
         None
+    }
+
+    /// Returns whether a message is the ACK that stops a callee from retransmitting its rejection.
+    /// A successor that lacked the rejection would wait for the ring timeout (SIP.md S5.1).
+    fn acks_rejection(&self, leg: LegId, flow: &Flow, bytes: &[u8]) -> bool {
+        let is_rejected = |leg: &Leg| leg.has_dial_failed() && !leg.is_cancelled();
+        bytes.starts_with(b"ACK ")
+            && !flow.is_stream()
+            && !is_internal(flow)
+            && self.call.sip.leg(leg).is_some_and(is_rejected)
+            && !self.cx.cluster.owned(self.key).is_unreplicated()
     }
 
     /// Sends 100 Trying once the request is replicated. The caller stops retransmitting on a 100,

@@ -128,8 +128,8 @@ impl CallRunner<'_> {
 
         // After a timer or a task, the record is written before the call has run. An answer that
         // they have caused is therefore not in the accounting yet.
-        let age_ms = self.age_ms(now);
-        self.call.accounting.update_answer(&self.call.sip, age_ms);
+        let ages = self.ages(now);
+        self.call.accounting.update_answer(&self.call.sip, ages);
         let AppState { bytes, has_faulted } = self.encode_app_state_or_fault();
         let end = ending(self.call);
         let state = stored::encode_call(self.call, bytes, now);

@@ -36,8 +36,8 @@ const ANSWER_HOLD_MS: u32 = 100;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CallAges {
     pub(crate) now_ms: u32,
-    /// The call's age when this member received the input that is being processed. A BYE ends the
-    /// billed time at that age, even if it has then waited for a takeover.
+    /// The call's age when the cluster received the input that is being processed. A callee's 2xx
+    /// starts the billed time at that age and a BYE ends it, even if it has waited for a takeover.
     pub(crate) input_ms: u32,
 }
 
@@ -472,7 +472,7 @@ impl Accounting {
                 }
             }
             Event::Ended { cause, message } => {
-                self.update_answer(sip, ages.now_ms);
+                self.update_answer(sip, ages);
                 if let Some(cdr) = &mut self.cdr {
                     cdr.on_ended(sip, id);
                 }
@@ -531,11 +531,16 @@ impl Accounting {
     }
 
     /// Records the answer of the main leg.
-    pub(crate) fn update_answer(&mut self, sip: &SipCall, age_ms: u32) {
+    pub(crate) fn update_answer(&mut self, sip: &SipCall, ages: CallAges) {
         let leg = self.main.and_then(|id| sip.leg(id));
         if self.answered_ms.is_none() && self.end.is_none() && leg.is_some_and(is_answered) {
-            self.answered_ms = Some(age_ms);
-            self.is_answer_held = leg.is_some_and(|leg| !leg.is_outgoing());
+            let is_outgoing = leg.is_some_and(Leg::is_outgoing);
+            self.answered_ms = Some(if is_outgoing {
+                ages.input_ms
+            } else {
+                ages.now_ms
+            });
+            self.is_answer_held = !is_outgoing;
             self.causes.retain(|cause| cause.status.is_none());
         }
     }

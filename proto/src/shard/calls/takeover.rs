@@ -80,10 +80,10 @@ impl CallsHandler<'_> {
         if !has_ended
             && !call.peers.is_empty()
             && let Some(previous) = takeover.previous_owner
-            && self.cx.has_outdated_report(previous)
+            && self.cx.cluster.connectivity().is_absent(previous.node)
         {
             for (_, peer) in &call.peers {
-                self.cx.peers.inherit(peer, previous);
+                self.cx.peers.on_takeover(peer, previous.node, now);
             }
         }
 

@@ -13,8 +13,6 @@ pub(crate) struct QueueState {
     pub(crate) uncommitted: BTreeMap<CallId, ChangedTickets>,
     /// The same for buckets, each with a version of its record that has the value.
     pub(crate) uncommitted_buckets: BTreeMap<u8, (Version, BucketValue)>,
-    /// The deadline of the start-up hold, until that has ended.
-    pub(crate) joined_by: Option<Instant>,
     /// Set from the start of a term until the shard has every call that it will inherit.
     pub(crate) settling: Option<Settling>,
     /// The next segment of the ring in which the calls of newly watched agents are searched.

@@ -140,7 +140,12 @@ impl Shard {
             Effect::RecordNeeded { key } => self.calls().replicate_early(key, now),
             Effect::FallbackResponse { key, response } => self.on_setup_failed(key, &response),
             // An endpoint has abandoned its connection to a silent member (FLOWS.md F4.6).
-            Effect::MemberFailed => self.refreshes.rescan(now),
+            Effect::MemberFailed => {
+                self.refreshes.rescan(now);
+                for member in self.cx.cluster.failed_members() {
+                    self.cx.peers.on_node_failure(member.node, now);
+                }
+            }
             // No member knows the transaction of this request.
             Effect::Unroutable { message } => self.on_unknown_transaction(message),
             // Another member has submitted a request or response to this one.

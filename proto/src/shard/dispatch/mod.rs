@@ -56,7 +56,6 @@ use super::proxy::ProxyState;
 use super::queues;
 use super::registrar::{RegisterQueue, Registrar, report_connection_lost};
 use super::shared_record::SharedOps;
-use super::startup_hold::StartupHold;
 use super::subscriptions::Subscriptions;
 use super::transport::{DnsRequester, DnsResult, UNSPECIFIED};
 use crate::io::{FlowEnd, ForwardedSip, Input, NewCallCounts, Output};
@@ -90,7 +89,6 @@ pub struct Shard {
     /// The cluster-wide tasks that this shard may be responsible for.
     duties: Duties,
     peer_resolver: PeerResolver,
-    startup: StartupHold,
     backlog: Backlog,
     register_queue: RegisterQueue,
     proxy_state: ProxyState,
@@ -146,19 +144,15 @@ impl Shard {
         let mut rng = rng::from_seed(config.seed);
         let hasher = KeyedState::new(rng.next_u64(), rng.next_u64());
 
-        let startup = StartupHold {
-            until: config.joined_by,
-        };
         let connections = ConnectionTable::new(hasher, config.move_rate);
         let node_counts = NodeCounts::new(&config.apps, config.shard, config.shards);
         let calls = CallTable::new(hasher, &config.sealer, node_counts);
         let mut cx = ShardContext::new(config, &AllKinds, hasher, rng);
-        cx.queues.joined_by = startup.until;
         queues::on_view(&mut cx, Instant::START);
         queues::on_apps(&mut cx, Instant::START);
 
         Self {
-            duties: Duties::new(&cx, startup.until),
+            duties: Duties::new(&cx),
             peer_resolver: PeerResolver::new(&cx.peers),
             cx,
             calls,
@@ -173,7 +167,6 @@ impl Shard {
             dialog_probes: DialogProbes::default(),
             contact_probes: ContactProbes::default(),
             discarded: DiscardedRecords::default(),
-            startup,
             backlog: Backlog::default(),
             register_queue: RegisterQueue::new(hasher),
             proxy_state: ProxyState::default(),
@@ -349,7 +342,6 @@ impl Shard {
         IngressHandler {
             cx: &mut self.cx,
             orphans: &mut self.orphans,
-            startup: &mut self.startup,
             backlog: &mut self.backlog,
             register_queue: &mut self.register_queue,
             proxy_state: &mut self.proxy_state,
@@ -675,14 +667,35 @@ impl Shard {
         self.duties.trunks.on_peers_changed(&self.cx, now);
     }
 
-    fn poll_peer_reports(&mut self, now: Instant) -> Option<Output> {
-        if self.cx.peers.has_inherited() {
-            let members = self.cx.node.view.live().map(|info| info.id);
-            let outdated = Vec::from_iter(members.filter(|id| self.cx.has_outdated_report(*id)));
-            let is_outdated = |member| outdated.contains(&member);
-            self.cx.peers.retain_inherited(is_outdated, now);
-        }
+    /// Keeps those calls out of the peers' report that would start again on another member if this
+    /// one failed. They would find their own channel taken there (SIP.md S8).
+    fn withhold_restartable_calls(&mut self) {
+        let cx = &mut self.cx;
+        cx.unreported_calls.retain(|key| {
+            let owned = cx.cluster.owned(*key);
+            let has_replica = !owned.is_unreplicated() && owned.has_committed(1);
+            let Some(call) = self.calls.get(*key) else {
+                return false;
+            };
+            if has_replica || call.has_responded || !call.index.is_counted {
+                return false;
+            }
 
+            for (_, peer) in &call.peers {
+                cx.peers.withhold(peer);
+            }
+            true
+        });
+    }
+
+    fn poll_peer_reports(&mut self, now: Instant) -> Option<Output> {
+        let connectivity = self.cx.cluster.connectivity();
+        let is_absent = |node| connectivity.is_absent(node);
+        self.cx.peers.update_absences(is_absent, now);
+
+        if self.cx.peers.next_deadline().is_some_and(|at| at <= now) {
+            self.withhold_restartable_calls();
+        }
         let reports = self.cx.peers.take_due_report(now)?;
         self.on_peers_changed(now); // This shard's own pings may have failed.
         Some(Output::Peers(reports))

@@ -41,7 +41,6 @@ use super::orphan_dialogs::OrphanDialogs;
 use super::partition::DiscardedRecords;
 use super::proxy::{self, Arrival, Proxy, ProxyState};
 use super::registrar::RegisterQueue;
-use super::startup_hold::StartupHold;
 use super::transport::{InboundRequest, NO_FIELDS};
 use crate::io::{ForwardedSip, Output};
 
@@ -79,7 +78,6 @@ pub(crate) struct IngressHandler<'a> {
     pub(crate) orphans: &'a mut OrphanDialogs,
     pub(crate) backlog: &'a mut Backlog,
     pub(crate) register_queue: &'a mut RegisterQueue,
-    pub(crate) startup: &'a mut StartupHold,
     pub(crate) proxy_state: &'a mut ProxyState,
     pub(crate) calls: &'a CallTable,
     pub(crate) logins: &'a ConnectionLogins,
@@ -122,7 +120,7 @@ impl IngressHandler<'_> {
         now: Instant,
     ) -> Option<IngressRoute> {
         self.cx.stats.sip_in.count(label(&bytes));
-        if self.startup.poll_active(self.cx, now) {
+        if self.cx.startup.poll_active(&self.cx.node, now) {
             self.cx.stats.rejected.count("joining");
             return None;
         }

@@ -22,7 +22,6 @@ use super::calls::CallsHandler;
 use super::common::{ChangedTickets, Settling, codec, forward, key_of_user};
 use super::context::ShardContext;
 use super::registrar;
-use super::startup_hold::StartupHold;
 use crate::io::{ControlResponse, Input};
 
 /// The interval at which the agents' registrations and the ownership of the buckets are read.
@@ -44,6 +43,7 @@ impl Environment for Limits<'_> {
         let max_cps = rules.and_then(|rules| rules.max_cps);
         TrunkLimits {
             max_calls: rules.and_then(|rules| rules.max_calls),
+            counted_calls: peers.counted_calls(trunk, *now),
             free_rate: max_cps.map(|max| max.saturating_sub(peers.attempt_rate(trunk, *now))),
         }
     }
@@ -156,20 +156,18 @@ fn publish_committed(cx: &mut ShardContext, now: Instant) {
 /// Returns whether the node has met the other members since its start, or has stopped waiting for
 /// them. Before that, its term may lack members that have a host already.
 fn has_joined(cx: &mut ShardContext, now: Instant) -> bool {
-    let mut hold = StartupHold {
-        until: cx.queues.joined_by,
-    };
-    let is_held = hold.poll_active(cx, now);
-    cx.queues.joined_by = hold.until;
-
+    let is_held = cx.startup.poll_active(&cx.node, now);
     if is_held {
         cx.queues.continue_at = Some(now + SETTLE_INTERVAL);
     }
     !is_held
 }
 
-/// Returns whether the shard has reported every call that it has from the previous term.
+/// Returns whether the shard has reported every call and bucket that it has from the previous term.
 fn is_settled(cx: &mut ShardContext, now: Instant) -> bool {
+    if cx.queues.settling.is_some() {
+        buckets::report(cx, now);
+    }
     let queues = &mut cx.queues;
     let Some(settling) = &mut queues.settling else {
         return true;
@@ -188,7 +186,12 @@ fn is_settled(cx: &mut ShardContext, now: Instant) -> bool {
             .awaited
             .retain(|key| queues.uncommitted.contains_key(key));
 
-        if !settling.has_adopted || !settling.awaited.is_empty() {
+        let reporter = &queues.core.reporter;
+        let mut buckets = queues.uncommitted_buckets.iter();
+        let has_buckets =
+            buckets.all(|(index, (_, value))| reporter.has_bucket(*index, value.epoch));
+
+        if !settling.has_adopted || !settling.awaited.is_empty() || !has_buckets {
             queues.continue_at = Some(now + SETTLE_INTERVAL);
             return false;
         }

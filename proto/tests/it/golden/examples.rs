@@ -9,8 +9,8 @@ use callring_proto::base::quota::{Ban, BanStatus};
 use callring_proto::cluster::wire::{
     Abstention, Address, AntiEntropySummary, Bans, Batch, Claim, ClaimRejection, ConnectionSearch,
     Egress, Ending, FailureHint, Frame, Gaps, Greeting, HandoverRequest, Hello, HelloRefusal,
-    InviteOutcome, Isolated, Keys, Locate, LocateResult, Located, LoginEndpoint, LoginEvent,
-    LoginFailure, LoginReport, MergeAck, MergeRequest, Missed, NotOwner, OutcomeBatch,
+    InviteOutcome, Isolated, Keys, LateRelay, Locate, LocateResult, Located, LoginEndpoint,
+    LoginEvent, LoginFailure, LoginReport, MergeAck, MergeRequest, Missed, NotOwner, OutcomeBatch,
     PeerConnection, Ping, Pong, Promise, PromiseRecord, Record, RejectedRecord, RejectionReason,
     Relay, RelayPayload, Release, ReplicaMark, ReplicationAck, Reservation, ReservationBatch,
     ReservationResult, SignalAnswer, SilenceQuery, SilenceReply, Submit, TakeOver,
@@ -287,7 +287,16 @@ fn relay_frames() -> Vec<(&'static str, Frame)> {
         request_id: 400,
         refusal: Some("no such call".into()),
     };
+    let late = LateRelay {
+        relay: Relay {
+            key,
+            hops: 1,
+            message: sip.clone(),
+        },
+        waited_ms: 2_500,
+    };
     vec![
+        ("late-relay", Frame::LateRelay(late)),
         ("relay-sip", relay(sip)),
         ("relay-connection", relay(by_connection)),
         ("relay-signal", relay(signal)),
