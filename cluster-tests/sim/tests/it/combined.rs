@@ -113,6 +113,7 @@ fn host_of_the_queues_misses_no_call() {
         (395, "a round trip outlasts the retry interval"),
         (301, "a call that was taken over is not active yet"),
         (63, "a bucket's owner lacks its value after a partition"),
+        (126, "a call with the trunk is between two owners"),
         (967, "an agent logs in during a call whose owner then fails"),
     ];
     assert_seeds_clean(Some(WorkloadKind::Queues), &seeds);

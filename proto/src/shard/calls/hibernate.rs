@@ -183,6 +183,7 @@ impl CallsHandler<'_> {
         if hibernated.is_counted {
             for (_, peer) in hibernated.peers.iter().flat_map(|peers| peers.iter()) {
                 self.cx.peers.end(peer, now);
+                self.cx.queues.on_call_moved(peer, now);
             }
         } else if hibernated.invite.is_some() {
             self.cx

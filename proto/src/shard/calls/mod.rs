@@ -103,6 +103,7 @@ impl CallsHandler<'_> {
         if call.index.is_counted {
             for (_, peer) in &call.peers {
                 self.cx.peers.end(peer, now);
+                self.cx.queues.on_call_moved(peer, now);
             }
         }
     }

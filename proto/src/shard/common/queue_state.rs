@@ -1,10 +1,31 @@
 //! The state of a shard's part in the queues. The module `queues` drives it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use callring_base::ids::{CallId, Version};
-use callring_base::time::Instant;
+use callring_base::time::{Duration, Instant};
 use callring_queues::{BucketValue, Queues, Ticket};
+
+/// How long a call that has left the shard keeps its channel, while its next owner claims it.
+const MOVED_CALL_LIFETIME: Duration = Duration::from_secs(4);
+
+/// The calls with trunks that have recently left the shard without ending (QUEUES.md Q7).
+#[derive(Default)]
+pub(crate) struct MovedCalls(BTreeMap<String, VecDeque<Instant>>);
+
+impl MovedCalls {
+    pub(crate) fn count(&self, trunk: &str) -> u32 {
+        let calls = self.0.get(trunk).map_or(0, VecDeque::len);
+        u32::try_from(calls).unwrap_or(u32::MAX)
+    }
+
+    pub(crate) fn expire(&mut self, now: Instant) {
+        self.0.retain(|_, deadlines| {
+            while deadlines.pop_front_if(|until| *until <= now).is_some() {}
+            !deadlines.is_empty()
+        });
+    }
+}
 
 #[derive(Default)]
 pub(crate) struct QueueState {
@@ -13,6 +34,7 @@ pub(crate) struct QueueState {
     pub(crate) uncommitted: BTreeMap<CallId, ChangedTickets>,
     /// The same for buckets, each with a version of its record that has the value.
     pub(crate) uncommitted_buckets: BTreeMap<u8, (Version, BucketValue)>,
+    pub(crate) moved_calls: MovedCalls,
     /// Set from the start of a term until the shard has every call that it will inherit.
     pub(crate) settling: Option<Settling>,
     /// The next segment of the ring in which the calls of newly watched agents are searched.
@@ -44,6 +66,14 @@ pub(crate) struct Settling {
 }
 
 impl QueueState {
+    /// Notes that a call with `trunk` has left the shard without ending.
+    pub(crate) fn on_call_moved(&mut self, trunk: &str, now: Instant) {
+        if !self.core.is_unused() {
+            let deadlines = self.moved_calls.0.entry(trunk.to_owned()).or_default();
+            deadlines.push_back(now + MOVED_CALL_LIFETIME);
+        }
+    }
+
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         if self.core.is_unused() && self.continue_at.is_none() && self.refresh_at.is_none() {
             return None;

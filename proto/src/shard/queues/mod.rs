@@ -133,6 +133,7 @@ fn refresh(cx: &mut ShardContext, now: Instant) {
     });
     cx.queues.core.reporter = reporter;
 
+    cx.queues.moved_calls.expire(now);
     buckets::report(cx, now);
     cx.queues.refresh_at = Some(now + REFRESH_INTERVAL);
 }
@@ -251,9 +252,9 @@ pub(crate) fn poll(calls: &mut CallsHandler<'_>, now: Instant) -> bool {
         return false;
     }
     if cx.queues.core.reporter.is_watched() {
-        let peers = &cx.peers;
+        let (peers, moved) = (&cx.peers, &cx.queues.moved_calls);
         let reporter = &mut cx.queues.core.reporter;
-        reporter.update_trunks(|trunk| peers.local_calls(trunk));
+        reporter.update_trunks(|trunk| peers.local_calls(trunk) + moved.count(trunk));
         if cx.queues.has_bucket_changed {
             buckets::report(cx, now);
         }
