@@ -196,10 +196,12 @@ impl EventContext<'_> {
         // take a party out of the application's control.
         let is_allowed = match query.by {
             None => is_ringing,
-            Some(Requester::Restricted(address)) => is_participant(&self.call, address),
-            Some(Requester::Referrer(_)) => false,
+            Some(Requester::Restricted(address) | Requester::Referrer(address)) => {
+                is_participant(&self.call, address)
+            }
         };
-        found.executes_transfers = is_ringing;
+        found.executes_transfers = is_ringing || matches!(query.by, Some(Requester::Referrer(_)));
+        found.is_of_application = true;
         is_allowed.then_some(found)
     }
 

@@ -77,6 +77,10 @@ pub(crate) struct FoundDialog {
     /// Whether callring executes the transfers of the named dialog's UA.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) executes_transfers: bool,
+    /// Whether the queried call is an application's. A REFER that is passed must not reveal its
+    /// dialogs, by which the recipient could take a party out of the application's control.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_of_application: bool,
     /// The address from which the messages of the dialog at `location` come.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) address: Option<SocketAddr>,
@@ -271,6 +275,7 @@ pub(crate) fn locate<S>(
             || internal_dialog::is_internal(&dialog.flow),
         internal: internal.map(Box::new),
         executes_transfers: false,
+        is_of_application: false,
         address: (!internal_dialog::is_internal(&dialog.flow)).then_some(dialog.flow.remote),
         is_referred: false,
         partner: None,

@@ -1,5 +1,6 @@
 //! Transfers and pickups of a queue's callers, and the state of the agent afterwards.
 
+use callring_proto::app::Method;
 use callring_proto::io::{ControlRequest, ControlResponse};
 use callring_proto::queues::{AgentState, CallerSelection, QueueName, Request, Status};
 use callring_testkit::SECOND;
@@ -48,11 +49,7 @@ fn agent_is_available_after_a_transfer() {
         Transfer::Attended,
         Transfer::AttendedInReverse,
     ] {
-        // By default, a REFER in a call between two phones is passed.
-        let mut office = Office::new(Setup {
-            transferring: Some(&["phones"]),
-            ..site_setup()
-        });
+        let mut office = Office::new(site_setup());
         let desk = call_queue(&mut office);
         office.hold(&desk);
         assert_eq!(state_of_desk(&mut office), AgentState::Talking);
@@ -76,6 +73,23 @@ fn agent_is_available_after_a_transfer() {
         assert_eq!(state, AgentState::Available, "{transfer:?}");
         assert_eq!(office.connected(), Some([CARRIER, COLLEAGUE]));
     }
+}
+
+#[test]
+fn passed_transfer_does_not_reveal_the_dialog_of_the_caller() {
+    let mut office = Office::new(Setup {
+        passing_peers: &["phones"],
+        ..site_setup()
+    });
+    let desk = call_queue(&mut office);
+    let consultation = office.dial(DESK, "201", "");
+    office.refer(&consultation, "0", Some(&desk));
+    office.run(SECOND);
+
+    let mut requests = office.uas[COLLEAGUE].requests.iter();
+    let refer = requests.find(|request| *request.method() == Method::Refer);
+    let text = String::from_utf8_lossy(refer.unwrap().bytes());
+    assert!(text.contains(&desk.call_id), "{text}");
 }
 
 #[test]
