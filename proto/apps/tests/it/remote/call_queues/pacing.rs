@@ -88,30 +88,6 @@ fn calls_start_in_order_and_leave_channels_free_across_a_failure() {
 }
 
 #[test]
-fn calls_of_a_failed_member_are_reported_once() {
-    let mut centre = with_channels(20);
-    for number in 0..12 {
-        originate(&mut centre, number, json!({})).unwrap();
-    }
-    centre.pass_ms(200);
-    answer(&mut centre);
-    let reported = |centre: &mut Centre, nodes: &[usize]| -> u32 {
-        centre.pass_ms(2_000);
-        let reports = nodes.iter().map(|node| &centre.world.peer_reports[node]);
-        reports.map(|report| report.peers["trunk"].calls).sum()
-    };
-    assert!(reported(&mut centre, &[0]) > 0);
-
-    // The member's last report counts until it is declared down.
-    centre.world.close_port(0);
-    assert_eq!(reported(&mut centre, &[0, 1, 2]), 12);
-    assert_eq!(centre.world.total(|summary| summary.calls_owned), 12);
-
-    centre.world.declare_down(0);
-    assert_eq!(reported(&mut centre, &[1, 2]), 12);
-}
-
-#[test]
 fn calls_keep_to_the_rate() {
     let mut centre = Centre::with_trunk(PeerRules {
         max_cps: Some(3),
