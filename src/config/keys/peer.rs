@@ -33,7 +33,7 @@ declare_keys! {
     /// together ({range}). At the limit, an inbound call gets 503 with `Reason: Q.850;cause=34`,
     /// and an outbound call skips to the next target. Members exchange their counts about every
     /// half second (less often with dozens of members), so a burst on several members can exceed
-    /// the limit. The calls of a failed member count until it is declared down. Default: no limit.
+    /// the limit. Default: no limit.
     const MAX_CALLS: Key<Number<NoDefault>> =
         Key::optional_number("max_calls", 1..=1_000_000).shared().example("30");
 
