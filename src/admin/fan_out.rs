@@ -440,16 +440,15 @@ impl FanOut {
             MemberQuery::Quality { key, is_answered } => {
                 MemberReply::Quality(self.local_quality(key, is_answered).await)
             }
-            MemberQuery::FollowTrace(filter, rules) => {
-                self.with_tracer(|tracer| match tracer.lease(filter, rules) {
-                    true => MemberReply::Done,
-                    false => MemberReply::Error("too many traces are being followed".into()),
-                })
+            MemberQuery::FollowTrace(filter, rules) => match self.tracer() {
+                Ok(tracer) if tracer.lease(filter, rules).await => MemberReply::Done,
+                Ok(_) => MemberReply::Error("too many traces are being followed".into()),
+                Err(error) => MemberReply::Error(error),
+            },
+            MemberQuery::StoreTraceEntries(entries) => {
+                let kept = self.tracer().map(|tracer| tracer.keep(entries));
+                kept.map_or_else(MemberReply::Error, |()| MemberReply::Done)
             }
-            MemberQuery::StoreTraceEntries(entries) => self.with_tracer(|tracer| {
-                tracer.keep(entries);
-                MemberReply::Done
-            }),
             MemberQuery::InstallKeys(bundle) => match self.keyring.get() {
                 Some(keyring) => {
                     let installed = keyring.install(*bundle).await;
@@ -555,10 +554,6 @@ impl FanOut {
     }
 
     /// Runs a query against this node's tracer.
-    fn with_tracer(&self, run: impl FnOnce(&Tracer) -> MemberReply) -> MemberReply {
-        self.tracer().map_or_else(MemberReply::Error, run)
-    }
-
     fn tracer(&self) -> Result<&Tracer, String> {
         let tracer = self.tracer.get().map(Arc::as_ref);
         tracer.ok_or_else(|| "tracing is not available on this node".to_owned())

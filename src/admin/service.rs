@@ -48,7 +48,7 @@ use super::reload::ReloadScope;
 use super::safe_to_stop::{self, Assessment, StateAtRisk};
 use super::summaries::Summaries;
 use super::watchers::Watchers;
-use crate::trace::{self, Tracer};
+use crate::trace::{self, Tracer, TracerQueues};
 
 /// The maximum number of calls in one list, which keeps the JSON below the size limit for replies
 /// between members.
@@ -239,9 +239,14 @@ impl AdminHandler {
     }
 
     /// Records the node's trace events until the returned set is dropped.
-    pub(crate) fn spawn_tracer(&self, node: &Node, tracer: Arc<Tracer>) -> JoinSet<()> {
+    pub(crate) fn spawn_tracer(
+        &self,
+        node: &Node,
+        tracer: Arc<Tracer>,
+        queues: TracerQueues,
+    ) -> JoinSet<()> {
         let tracer = self.fan_out.tracer.get_or_init(|| tracer).clone();
-        trace::admin::spawn(self.clone(), node.clone(), tracer)
+        trace::admin::spawn(self.clone(), node.clone(), tracer, queues)
     }
 
     /// Accepts new certificates and keys from the issuer. If this node's PKI directory has the CA's

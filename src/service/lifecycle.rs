@@ -33,7 +33,7 @@ use crate::admin::{Access, AdminHandler, NodeInfo, Starting, VipReporter, serve_
 use crate::api::service::Remotes;
 use crate::cdr::CdrWriter;
 use crate::config::{Config, Env, ListedConfig, for_members};
-use crate::trace::Tracer;
+use crate::trace::{Tracer, TracerQueues};
 use crate::vip::nftables::tcp_ports;
 
 type Outcome = Result<(), String>;
@@ -97,12 +97,13 @@ fn start_and_serve(args: &NodeArgs, executable: &Executable, env: &Env) -> Outco
     runtime.block_on(async { listed.config.build_embedded() })?;
     let config = &listed.config;
 
+    let (tracer, trace_queues) = Tracer::new(config.trace.clone())?;
     let source = ConfigSource {
         settings: given,
         env: env.clone(),
         level,
         embedded: executable.embedded.clone(),
-        tracer: Tracer::new(config.trace.clone())?,
+        tracer,
         cdrs: CdrWriter::open(&config.cdr)?,
     };
     let hep_password = config.trace.read_hep_password()?;
@@ -124,7 +125,8 @@ fn start_and_serve(args: &NodeArgs, executable: &Executable, env: &Env) -> Outco
     let access = admin_access::load(config, env)?;
 
     let version = executable.advertised_version();
-    let outcome = runtime.block_on(run_node(source, listed, identity, access, &version));
+    let running = run_node(source, trace_queues, listed, identity, access, &version);
+    let outcome = runtime.block_on(running);
     // Do not wait for remaining tasks: the node has shut down, or a second signal has arrived.
     runtime.shutdown_background();
     outcome
@@ -156,6 +158,7 @@ fn start_log(
 /// Runs a node from binding its sockets until it has stopped.
 async fn run_node(
     source: ConfigSource,
+    trace_queues: TracerQueues,
     listed: ListedConfig,
     identity: Option<Identity>,
     access: Access,
@@ -175,6 +178,7 @@ async fn run_node(
     let streams = Streams::new(&apps, &engines, config.recording_spool.clone());
     node_config.tasks =
         callring_media::task::add_media_tasks(apps.tasks(node_config.tasks), &engines, &streams);
+    source.tracer.connect(&mut node_config);
 
     let shards = usize::from(node_config.shards);
 
@@ -208,9 +212,7 @@ async fn run_node(
     let _rotations =
         credentials::accept_rotations(&node, &admin_handler, config, &source.env, &access);
     let tracer = source.tracer.clone();
-    let _tracing = admin_handler.spawn_tracer(&node, tracer.clone());
-    // The shards need their trace rules before the node is reported as ready.
-    tracer.started.notified().await;
+    let _tracing = admin_handler.spawn_tracer(&node, tracer.clone(), trace_queues);
 
     let vip_reporter = config.virtual_ip.as_ref().map(|virtual_ip| {
         let address = virtual_ip.address;

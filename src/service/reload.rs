@@ -148,7 +148,8 @@ impl Reloader {
         let mut limits = config.limits;
         limits.connections = fd_limit::raise_limit(limits.connections);
         self.node.reload_limits(limits);
-        source.tracer.configure(config.trace.clone());
+        self.runtime
+            .block_on(source.tracer.configure(config.trace.clone()));
         if let Some(level) = &source.level {
             level.set(&config.log_level)?;
         }

@@ -34,7 +34,9 @@ use super::cluster::{TraceCluster, each_once, missing_members};
 use super::failures::{self, FailuresResponse};
 use super::history_routes::{self, search_members};
 use super::search::{CALLS_MAX, CallSearch};
-use super::{Entry, EntryKind, EntryQuery, TraceFilter, Tracer, latest, now_us, pcap};
+use super::{
+    Entry, EntryKind, EntryQuery, TraceFilter, Tracer, TracerQueues, latest, now_us, pcap,
+};
 
 /// The route that returns SIP messages. They contain digest credentials and SRTP keys, so read-only
 /// tokens may not use it.
@@ -84,11 +86,16 @@ pub(crate) fn routes<C: TraceCluster>() -> Router<C> {
 
 /// Records the node's trace events and copies them to another member, until the returned set is
 /// dropped.
-pub(crate) fn spawn(cluster: impl TraceCluster, node: Node, tracer: Arc<Tracer>) -> JoinSet<()> {
+pub(crate) fn spawn(
+    cluster: impl TraceCluster,
+    node: Node,
+    tracer: Arc<Tracer>,
+    queues: TracerQueues,
+) -> JoinSet<()> {
     let (copies, waiting) = mpsc::channel(COPIES_MAX);
 
     let mut tasks = JoinSet::new();
-    tasks.spawn_boxed(async move { tracer.run(&node, copies).await });
+    tasks.spawn_boxed(async move { tracer.run(&node, queues, copies).await });
     tasks.spawn_boxed(copy_entries(cluster, waiting));
     tasks
 }

@@ -34,10 +34,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use callring_proto::io::{Step, TraceRules};
-use callring_runtime::node::Node;
-use callring_runtime::shard::{TraceEvent, TraceEventKind};
+use callring_runtime::node::{Node, NodeConfig};
+use callring_runtime::shard::{TraceEvent, TraceEventKind, Tracing};
 use callring_runtime::util::{BatchPacer, locked};
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use self::buffer::TraceBuffer;
@@ -85,21 +85,33 @@ struct TracerState {
 pub struct Tracer {
     state: Mutex<TracerState>,
     pub(crate) history: History,
-    /// Notified when the configuration or the leases change.
-    changed: Notify,
-    /// Notified once the shards have been sent their first rules.
-    pub(crate) started: Notify,
-    flush_requested: Notify,
-    /// Notified once the events that preceded the request have been passed to the history.
-    flushed: Notify,
+    events: mpsc::Sender<TraceEvent>,
+    /// Each request has a channel that reports its completion.
+    requests: mpsc::Sender<(Request, oneshot::Sender<()>)>,
+}
+
+/// The receiving ends of a tracer's queues, for [`Tracer::run`].
+#[derive(Debug)]
+pub struct TracerQueues {
+    events: mpsc::Receiver<TraceEvent>,
+    requests: mpsc::Receiver<(Request, oneshot::Sender<()>)>,
+}
+
+/// What the tracer's task is asked to do.
+#[derive(Debug)]
+enum Request {
+    /// Gives the shards the current rules.
+    ApplyRules,
+    /// Passes the events that preceded the request to the history.
+    Flush,
 }
 
 impl Tracer {
-    /// Creates a tracer, which receives no events before [`Tracer::run`].
+    /// Creates a tracer. Its events stay in the queues until [`Tracer::run`].
     ///
     /// # Errors
     /// If the thread of the history cannot be started.
-    pub fn new(config: TraceConfig) -> Result<Arc<Self>, String> {
+    pub fn new(config: TraceConfig) -> Result<(Arc<Self>, TracerQueues), String> {
         let history = History::start(config.history.clone())?;
         let state = TracerState {
             traced: TraceBuffer::new(config.traced_bytes),
@@ -108,31 +120,55 @@ impl Tracer {
             leases: Vec::new(),
         };
 
-        Ok(Arc::new(Self {
+        let (event_sender, events) = mpsc::channel(QUEUE_MAX);
+        let (request_sender, requests) = mpsc::channel(1);
+        let tracer = Self {
             state: Mutex::new(state),
             history,
-            changed: Notify::new(),
-            started: Notify::new(),
-            flush_requested: Notify::new(),
-            flushed: Notify::new(),
-        }))
+            events: event_sender,
+            requests: request_sender,
+        };
+        Ok((Arc::new(tracer), TracerQueues { events, requests }))
     }
 
-    /// Replaces the configuration.
-    pub fn configure(&self, config: TraceConfig) {
-        self.history.configure(config.history.clone());
-        let mut state = locked(&self.state);
-        state.traced.set_budget(config.traced_bytes);
-        state.config = config;
+    /// Makes the shards and the tasks of a node send their events to this tracer. A node already
+    /// serves calls while it starts.
+    pub(crate) fn connect(&self, node: &mut NodeConfig) {
+        node.tracing = Some(self.tracing().0);
 
-        self.changed.notify_one();
+        let queue = self.events.clone();
+        let count_dropped = self.history.drop_counter();
+        node.tasks.errors().timelines().connect(move |key, event| {
+            let event = TraceEvent::now(key, TraceEventKind::Step(Box::new(Step::Event(event))));
+            if queue.try_send(event).is_err() {
+                count_dropped();
+            }
+        });
+    }
+
+    /// Returns when the task has completed the request, or has ended.
+    async fn request(&self, request: Request) {
+        let (done, completed) = oneshot::channel();
+        let _ = self.requests.send((request, done)).await;
+        let _ = completed.await;
+    }
+
+    /// Replaces the configuration. Returns when it applies to new calls.
+    pub async fn configure(&self, config: TraceConfig) {
+        self.history.configure(config.history.clone());
+        {
+            let mut state = locked(&self.state);
+            state.traced.set_budget(config.traced_bytes);
+            state.config = config;
+        }
+
+        self.request(Request::ApplyRules).await;
     }
 
     /// Writes all events so far to the history, before the node stops.
     pub(crate) async fn flush(&self) {
-        self.flush_requested.notify_one();
         let written = async {
-            self.flushed.notified().await;
+            self.request(Request::Flush).await;
             self.history.flush().await
         };
         if !matches!(timeout(FLUSH_TIMEOUT, written).await, Ok(Ok(()))) {
@@ -146,8 +182,16 @@ impl Tracer {
     }
 
     /// Also traces the calls that `rules` selects, for one [`LEASE`], and lets `filter` find them.
-    /// Returns false if there are too many leases.
-    pub fn lease(&self, filter: TraceFilter, rules: TraceRules) -> bool {
+    /// Returns when the rules apply, or false if there are too many leases.
+    pub async fn lease(&self, filter: TraceFilter, rules: TraceRules) -> bool {
+        let is_added = self.add_lease(filter, rules);
+        if is_added {
+            self.request(Request::ApplyRules).await;
+        }
+        is_added
+    }
+
+    fn add_lease(&self, filter: TraceFilter, rules: TraceRules) -> bool {
         let leases = &mut locked(&self.state).leases;
         let now = Instant::now();
         // A renewal replaces its lease. A lease for one call key has an empty filter, so its rules
@@ -165,13 +209,11 @@ impl Tracer {
                 expiry: now + LEASE,
             });
         }
-
-        self.changed.notify_one();
         has_room
     }
 
     /// Returns the rules in effect, including those of leases, and the time of the next expiry.
-    fn rules(&self) -> (TraceRules, Instant) {
+    fn tracing(&self) -> (Tracing, Instant) {
         let state = locked(&self.state);
         let now = Instant::now();
 
@@ -184,7 +226,11 @@ impl Tracer {
             next_expiry = next_expiry.min(lease.expiry);
         }
 
-        (rules, next_expiry)
+        let tracing = Tracing {
+            rules: Arc::new(rules),
+            events: self.events.clone(),
+        };
+        (tracing, next_expiry)
     }
 
     /// Stores copies of another member's entries, so that they outlive that member.
@@ -248,25 +294,23 @@ impl Tracer {
 
     /// Collects the events of `node` until the future is dropped. Entries of traced calls also go
     /// to `copies`, unless it is full.
-    pub async fn run(&self, node: &Node, copies: mpsc::Sender<Entry>) {
-        let (event_sender, mut events) = mpsc::channel::<TraceEvent>(QUEUE_MAX);
+    pub async fn run(&self, node: &Node, queues: TracerQueues, copies: mpsc::Sender<Entry>) {
+        let TracerQueues {
+            mut events,
+            mut requests,
+        } = queues;
         let mut collector = Collector::new(node, copies);
         let mut batch = Vec::new();
         let mut pacer = BatchPacer::default();
-
-        let (mut rules, mut next_expiry) = self.rules();
-        self.connect_tasks(node, event_sender.clone());
-        node.trace(rules.clone(), event_sender.clone()).await;
-        self.started.notify_one();
+        let (Tracing { mut rules, .. }, mut next_expiry) = self.tracing();
 
         loop {
             // The rules change with the configuration, and when a lease starts or expires.
-            let wakeup = tokio::select! {
-                _ = events.recv_many(&mut batch, QUEUE_MAX) => Wakeup::Events,
-                Some(end) = collector.next_sampled_end() => Wakeup::SampledEnd(end),
-                () = self.changed.notified() => Wakeup::Rules,
-                () = sleep_until(next_expiry) => Wakeup::Rules,
-                () = self.flush_requested.notified() => Wakeup::Flush,
+            let (wakeup, done) = tokio::select! {
+                _ = events.recv_many(&mut batch, QUEUE_MAX) => (Wakeup::Events, None),
+                Some(end) = collector.next_sampled_end() => (Wakeup::SampledEnd(end), None),
+                () = sleep_until(next_expiry) => (Wakeup::Request(Request::ApplyRules), None),
+                Some((request, done)) = requests.recv() => (Wakeup::Request(request), Some(done)),
             };
 
             if !rules.is_empty() {
@@ -286,33 +330,25 @@ impl Tracer {
                     }
                 }
                 Wakeup::SampledEnd(end) => self.keep_own(Some(end), &mut collector, &rules),
-                Wakeup::Rules => {
-                    (rules, next_expiry) = self.rules();
-                    node.trace(rules.clone(), event_sender.clone()).await;
+                Wakeup::Request(Request::ApplyRules) => {
+                    let (tracing, expiry) = self.tracing();
+                    (rules, next_expiry) = (tracing.rules.clone(), expiry);
+                    node.trace(tracing).await;
                 }
-                Wakeup::Flush => {
+                Wakeup::Request(Request::Flush) => {
                     while let Ok(event) = events.try_recv() {
                         self.keep_own(collector.on_event(event), &mut collector, &rules);
                     }
                     while let Some(end) = collector.next_sampled_end().await {
                         self.keep_own(Some(end), &mut collector, &rules);
                     }
-                    self.flushed.notify_one();
                 }
             }
-        }
-    }
 
-    /// Makes the node's tasks send their events to the queue of the shards' events.
-    fn connect_tasks(&self, node: &Node, queue: mpsc::Sender<TraceEvent>) {
-        let count_dropped = self.history.drop_counter();
-        let timelines = node.tasks().errors().timelines();
-        timelines.connect(move |key, event| {
-            let event = TraceEvent::now(key, TraceEventKind::Step(Box::new(Step::Event(event))));
-            if queue.try_send(event).is_err() {
-                count_dropped();
+            if let Some(done) = done {
+                let _ = done.send(()); // the requester may have gone
             }
-        });
+        }
     }
 
     /// Stores an entry of this member, and exports it if its call is traced.
@@ -347,6 +383,5 @@ impl Tracer {
 enum Wakeup {
     Events,
     SampledEnd(Entry),
-    Rules,
-    Flush,
+    Request(Request),
 }

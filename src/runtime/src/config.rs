@@ -14,6 +14,7 @@ use callring_proto::shard::Scope;
 use callring_proto::sip::locator::{BadSealKeys, SealKeys};
 
 use crate::pki::{Identity, Pki};
+use crate::shard::Tracing;
 use crate::store::StoreOptions;
 use crate::tasks::Tasks;
 use crate::util::Dscp;
@@ -63,6 +64,8 @@ pub struct NodeConfig {
     /// request, that an application has the node perform at least once. The functions must be the
     /// same on all members.
     pub tasks: Tasks,
+    /// Where the shards send trace events, from their first message on.
+    pub tracing: Option<Tracing>,
     /// The longest that [`Node::stop`](crate::node::Node::stop) waits for calls to be handed over.
     pub stop_timeout: Duration,
 }
@@ -96,6 +99,7 @@ impl NodeConfig {
             config_hash: 0,
             apps,
             tasks: Tasks::builtin(),
+            tracing: None,
             stop_timeout: Duration::from_secs(30),
         }
     }

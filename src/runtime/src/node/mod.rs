@@ -33,11 +33,11 @@ use callring_proto::app::{Apps, BoxError, OriginateError, SignalError, Users};
 use callring_proto::base::ids::{CallId, MemberId, NodeId};
 use callring_proto::cluster::policy::ReplicateFrom;
 use callring_proto::cluster::view::View;
-use callring_proto::io::{ControlRequest, ControlResponse, TraceRules};
+use callring_proto::io::{ControlRequest, ControlResponse};
 use callring_proto::queues;
 pub use callring_proto::shard::Scope;
 use callring_proto::shard::{Shard, originate_once, unregister};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 
 pub use self::drain::DrainTimeout;
 pub(crate) use self::node_runtime::NodeRuntime;
@@ -55,7 +55,7 @@ use crate::pki::Identity;
 pub use crate::pki::Pki;
 use crate::quic::FabricError;
 pub use crate::quic::{AdminService, RevocationReport, RevokeError};
-use crate::shard::{Recording, TraceEvent};
+use crate::shard::{Recording, Tracing};
 use crate::stats::{FabricStats, NodeStats};
 
 /// The reason why a node has failed permanently or has stopped. Other members take over its calls.
@@ -476,11 +476,9 @@ impl Node {
         self.runtime.reload_identity(identity).await
     }
 
-    /// Starts sending trace events to `to`: the end and the unusual steps of every call, and all
-    /// steps and messages of calls that match `rules`. If the channel is full, events are dropped
-    /// and counted.
-    pub async fn trace(&self, rules: TraceRules, to: mpsc::Sender<TraceEvent>) {
-        self.runtime.trace(rules, to).await;
+    /// Replaces [`NodeConfig::tracing`]. Returns when every shard has been updated.
+    pub async fn trace(&self, tracing: Tracing) {
+        self.runtime.trace(tracing).await;
     }
 
     /// Starts capturing the shards' inputs from outside the cluster and their output to endpoints.

@@ -510,6 +510,10 @@ impl ShardLauncher<'_> {
             dialer: self.dialer.clone(),
             peer_reports: self.peer_reports.clone(),
             memory: MemoryMonitor::new(self.resident_size.clone(), &config.apps),
+            tap: config
+                .tracing
+                .clone()
+                .map(|tracing| self.runtime.trace_tap(tracing)),
         }
     }
 

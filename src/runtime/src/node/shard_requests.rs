@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use callring_proto::app::{Apps, Users};
 use callring_proto::cluster::policy::ReplicateFrom;
-use callring_proto::io::{ControlRequest, ControlResponse, Input, SEARCH_TIMEOUT, TraceRules};
+use callring_proto::io::{ControlRequest, ControlResponse, Input, SEARCH_TIMEOUT};
 use callring_proto::sip::locator::Sealer;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 
 use super::NodeRuntime;
 use crate::config::StartError;
 use crate::membership::control::Command;
 use crate::pki::Identity;
 use crate::shard::LocalInput;
-use crate::shard::trace_tap::{TraceEvent, TraceTap};
+use crate::shard::trace_tap::{TraceTap, Tracing};
 
 /// The timeout for simple queries.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -91,18 +91,13 @@ impl NodeRuntime {
         self.inboxes.len()
     }
 
-    /// Queues an input for every shard, without waiting for it to be applied. Skips stopped shards.
+    /// Sends an input to one shard after the other, and waits until each has applied it. A SIP
+    /// message can overtake an input that is only queued. Skips stopped shards.
     pub(crate) async fn broadcast(&self, input: impl Fn() -> LocalInput) {
         for inbox in self.inboxes.iter() {
-            let _ = inbox.local.send(input()).await;
-        }
-    }
-
-    /// Sends an input to one shard after the other, and waits until each has applied it.
-    async fn broadcast_and_wait(&self, input: impl Fn(oneshot::Sender<()>) -> LocalInput) {
-        for inbox in self.inboxes.iter() {
             let (done, applied) = oneshot::channel();
-            let _ = inbox.local.send(input(done)).await;
+            let _ = inbox.local.send(input()).await;
+            let _ = inbox.local.send(LocalInput::Barrier(done)).await;
             let _ = applied.await;
         }
     }
@@ -135,21 +130,22 @@ impl NodeRuntime {
 
         fabric.reload(&identity.pki)?;
         self.sealer.send_replace(sealer.clone());
-        self.broadcast_and_wait(|done| LocalInput::Rekey(sealer.clone(), done))
-            .await;
+        self.broadcast(|| LocalInput::Rekey(sealer.clone())).await;
         Ok(())
     }
 
-    pub(crate) async fn trace(&self, rules: TraceRules, to: mpsc::Sender<TraceEvent>) {
-        let tap = TraceTap {
-            to,
-            traces_messages: !rules.is_empty(),
+    pub(crate) async fn trace(&self, tracing: Tracing) {
+        let tap = self.trace_tap(tracing);
+        self.broadcast(|| LocalInput::Trace(tap.clone())).await;
+    }
+
+    pub(super) fn trace_tap(&self, tracing: Tracing) -> TraceTap {
+        TraceTap {
+            to: tracing.events,
+            rules: tracing.rules,
             bound: self.bound_addresses(),
             counters: self.counters.clone(),
-        };
-        let rules = Arc::new(rules);
-        self.broadcast(|| LocalInput::Trace(rules.clone(), tap.clone()))
-            .await;
+        }
     }
 
     pub(crate) async fn reload_apps(&self, apps: Apps, config_hash: u64) {
@@ -161,7 +157,7 @@ impl NodeRuntime {
         let versions = apps.versions();
         self.apps.send_replace(apps.clone());
         let apps = Box::new(apps.with_node_defaults());
-        self.broadcast_and_wait(|done| LocalInput::ReloadApps(apps.clone(), done))
+        self.broadcast(|| LocalInput::ReloadApps(apps.clone()))
             .await;
 
         let update = Command::UpdateMetadata(Box::new(move |meta| {

@@ -33,6 +33,7 @@ mod ready;
 #[cfg(feature = "server")]
 mod revoked;
 mod threads;
+mod updates;
 
 const LOOPBACK: ([u8; 4], u16) = ([127, 0, 0, 1], 0);
 /// How long the datagram `stall` blocks a stub.
@@ -59,6 +60,7 @@ struct Echo {
     outputs: Vec<Output>,
     deadline: Option<Instant>,
     stalled_at: Option<Instant>,
+    is_traced: bool,
 }
 
 impl ShardMachine for Echo {
@@ -87,6 +89,9 @@ impl ShardMachine for Echo {
                 let has_timer_run = self.deadline.is_none_or(|due| due > now);
                 self.log
                     .push(format!("resumed {is_current} {has_timer_run}"));
+            }
+            Input::Sip { bytes, .. } if &bytes[..] == b"early" => {
+                self.log.push(format!("early {}", self.is_traced));
             }
             Input::Sip { flow, bytes } if &bytes[..] == b"thread" => {
                 let name = std::thread::current().name().map(str::to_owned);
@@ -135,11 +140,12 @@ impl ShardMachine for Echo {
             }
             Input::LinkDown { member, .. } => self.log.push(format!("down {:?}", member.node)),
             Input::Frame { from, .. } => self.log.push(format!("frame {:?}", from.node)),
-            Input::Users(_)
-            | Input::NonceEpoch(_)
-            | Input::ReplicateFrom(_)
-            | Input::Trace(_)
-            | Input::Congestion { .. } => {}
+            Input::Trace(_) => {
+                self.is_traced = true;
+                self.log.push("trace".into());
+            }
+            Input::ReplicateFrom(_) => self.log.push("replicate".into()),
+            Input::Users(_) | Input::NonceEpoch(_) | Input::Congestion { .. } => {}
             Input::View(_) => self.deadline = Some(now + Duration::from_millis(30)),
             Input::NewIncarnation(_) => self.log.push("renamed".into()),
             Input::TaskDone { number, .. } => self.log.push(format!("task {number}")),
@@ -257,6 +263,7 @@ async fn start_with(
             outputs: Vec::new(),
             deadline: None,
             stalled_at: None,
+            is_traced: false,
         }
     });
     let runtime = Arc::new(runtime.await.unwrap());

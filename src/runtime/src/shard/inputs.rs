@@ -159,23 +159,24 @@ impl<M: ShardMachine> ShardLoop<M> {
                 self.recorder.record_input(&input);
                 self.machine.handle(now, input);
             }
-            LocalInput::ReloadApps(apps, done) => {
+            LocalInput::ReloadApps(apps) => {
                 self.memory.reload(&apps);
                 if let Some(shard) = self.machine.shard() {
                     shard.set_apps(*apps, now);
                 }
-                let _ = done.send(()); // the requester may have gone
             }
-            LocalInput::Rekey(sealer, done) => {
+            LocalInput::Rekey(sealer) => {
                 if let Some(shard) = self.machine.shard() {
                     shard.rekey(sealer);
                 }
-                let _ = done.send(()); // the requester may have gone
             }
-            LocalInput::Trace(rules, tap) => {
+            LocalInput::Trace(tap) => {
                 self.machine.report_call_ends();
-                self.machine.handle(now, Input::Trace(rules));
+                self.machine.handle(now, Input::Trace(tap.rules.clone()));
                 self.tap = Some(tap);
+            }
+            LocalInput::Barrier(done) => {
+                let _ = done.send(()); // the requester may have gone
             }
             LocalInput::Record(sink) => self.recorder.begin(sink),
             LocalInput::Store(input) => {

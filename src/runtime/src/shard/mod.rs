@@ -23,9 +23,7 @@ use callring_proto::base::flow::Flow;
 use callring_proto::base::ids::{MemberId, NodeId};
 use callring_proto::base::limits::SIP_MESSAGE_BYTES_MAX;
 use callring_proto::base::time::{Duration, Instant};
-use callring_proto::io::{
-    ControlRequest, ControlResponse, Input, NewCallCounts, Output, TraceRules,
-};
+use callring_proto::io::{ControlRequest, ControlResponse, Input, NewCallCounts, Output};
 use callring_proto::shard::{Pace, Shard};
 use callring_proto::sip::locator::Sealer;
 use tokio::sync::{mpsc, oneshot};
@@ -63,7 +61,7 @@ pub(crate) mod thread;
 pub(crate) mod trace_tap;
 
 pub use self::recorder::{RecordedEvent, Recording};
-pub use self::trace_tap::{TraceEvent, TraceEventKind};
+pub use self::trace_tap::{TraceEvent, TraceEventKind, Tracing};
 
 /// The capacity for frames and link events. When it is full, link readers wait (back-pressure).
 const FABRIC_QUEUE: usize = 4_096;
@@ -172,12 +170,14 @@ pub(crate) enum LocalInput {
     Input(Input),
     /// A control request and the channel for its response.
     Control(ControlRequest, oneshot::Sender<ControlResponse>),
-    /// Replaces the applications, then replies.
-    ReloadApps(Box<Apps>, oneshot::Sender<()>),
-    /// Replaces the keys that encrypt a call's key into tags and URIs, then replies.
-    Rekey(Arc<Sealer>, oneshot::Sender<()>),
+    /// Replaces the applications.
+    ReloadApps(Box<Apps>),
+    /// Replaces the keys that encrypt a call's key into tags and URIs.
+    Rekey(Arc<Sealer>),
     /// Replaces the trace rules and the sink for trace events.
-    Trace(Arc<TraceRules>, TraceTap),
+    Trace(TraceTap),
+    /// Replies, to show that the earlier inputs have been applied.
+    Barrier(oneshot::Sender<()>),
     /// Starts a capture.
     Record(CaptureSink),
     /// A message about the store.
@@ -265,6 +265,8 @@ pub(crate) struct ShardParts {
     pub(crate) dialer: Dialer,
     pub(crate) peer_reports: Arc<PeerReports>,
     pub(crate) memory: MemoryMonitor,
+    /// `None` if the node keeps no traces.
+    pub(crate) tap: Option<TraceTap>,
 }
 
 /// The current link to a member.
@@ -297,7 +299,7 @@ pub(crate) struct ShardLoop<M> {
     dialer: Dialer,
     /// `None` if call logging is disabled.
     call_log: Option<CallLog>,
-    /// The sink for trace events, once tracing has started.
+    /// The sink for trace events, or `None` if the node keeps no traces.
     tap: Option<TraceTap>,
     recorder: ShardRecorder,
     peer_reports: Arc<PeerReports>,
@@ -394,7 +396,8 @@ impl<M: ShardMachine> ShardLoop<M> {
             last_request_id: 0,
             fabric_inputs: Vec::with_capacity(FRAMES_PER_TURN),
             stream_inputs: Vec::new(),
-            local_inputs: Vec::with_capacity(LOCALS_PER_TURN),
+            // The first turn applies this before it reads any SIP message.
+            local_inputs: Vec::from_iter(parts.tap.map(LocalInput::Trace)),
             scratch: vec![0; SIP_MESSAGE_BYTES_MAX],
             load: 0,
             calls_offered: 0,

@@ -29,7 +29,7 @@ pub(super) fn trace(
     flow: &Flow,
     bytes: &Bytes,
 ) {
-    if let Some(tap) = tap.filter(|tap| tap.traces_messages)
+    if let Some(tap) = tap.filter(|tap| !tap.rules.is_empty())
         && let Some(key) = machine.shard().and_then(|shard| shard.traced(flow, bytes))
     {
         tap.send_message(key, direction, flow, bytes, local_addresses);

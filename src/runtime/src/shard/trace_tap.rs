@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use callring_proto::base::flow::{Flow, Transport};
 use callring_proto::base::ids::CallId;
-use callring_proto::io::{CallEnd, Step};
+use callring_proto::io::{CallEnd, Step, TraceRules};
 use tokio::sync::mpsc;
 
 use crate::stats::NodeCounters;
@@ -59,6 +59,16 @@ pub enum TraceEventKind {
     End(Box<CallEnd>),
 }
 
+/// Which calls a node traces, and where it sends the events.
+#[derive(Clone, Debug)]
+pub struct Tracing {
+    /// Selects the calls of which all steps and messages are sent. Of any other call, only the end
+    /// and the unusual steps are.
+    pub rules: Arc<TraceRules>,
+    /// If the channel is full, events are dropped and counted.
+    pub events: mpsc::Sender<TraceEvent>,
+}
+
 /// Whether a traced message was received or sent.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Direction {
@@ -70,8 +80,7 @@ pub(crate) enum Direction {
 #[derive(Clone, Debug)]
 pub(crate) struct TraceTap {
     pub(crate) to: mpsc::Sender<TraceEvent>,
-    /// Whether any trace rule is set, so that messages may match.
-    pub(crate) traces_messages: bool,
+    pub(crate) rules: Arc<TraceRules>,
     /// The listeners' bound addresses.
     pub(crate) bound: Arc<[SocketAddr]>,
     pub(crate) counters: Arc<NodeCounters>,
