@@ -26,7 +26,8 @@ const BATCH_MESSAGES: u32 = 16;
 const BATCH_MESSAGES_MAX: u32 = 32;
 /// The time over which SIP messages are counted.
 const WINDOW: Duration = Duration::from_millis(100);
-/// A thread is busy if its shards have received this many SIP messages in the last window.
+/// A thread is busy once its shards have received this many SIP messages within a window, and until
+/// a window has fewer.
 const BUSY_MESSAGES: usize = 100;
 
 thread_local! {
@@ -66,7 +67,8 @@ impl Coalescer {
     /// Returns how long a thread that has run out of work sleeps before it polls its sockets.
     fn next_pause(&mut self, shards: u16, now: Instant) -> Duration {
         let elapsed = now - self.window_start;
-        if elapsed >= WINDOW {
+        let has_become_busy = self.interval.is_none() && self.messages >= BUSY_MESSAGES;
+        if elapsed >= WINDOW || has_become_busy {
             // A much longer window means that the thread has been idle in between.
             let is_busy = self.messages >= BUSY_MESSAGES && elapsed < WINDOW * 2;
             self.interval = is_busy.then(|| {
@@ -93,6 +95,17 @@ pub(super) fn count_messages(count: usize) {
     let mut coalescer = COALESCER.get();
     coalescer.messages = coalescer.messages.saturating_add(count);
     COALESCER.set(coalescer);
+}
+
+/// Treats this thread as busy for one window, because the shards of a busy node have returned to
+/// it. Waking for each of their messages would overload it, and move them apart again.
+pub(super) fn assume_busy() {
+    COALESCER.set(Coalescer {
+        window_start: Instant::now(),
+        messages: 0,
+        interval: Some(INTERVAL_MAX),
+        ..COALESCER.get()
+    });
 }
 
 /// After a pause, lets the links read what has arrived during it. One turn of each shard and one
@@ -183,6 +196,26 @@ mod tests {
         assert_eq!(pause(BUSY_MESSAGES * 20, WINDOW * 10), zero);
         assert_eq!(pause(0, WINDOW * 10 + work), INTERVAL_MIN - work);
         assert!(coalescer.are_links_behind && coalescer.holds_datagrams);
+    }
+
+    #[test]
+    fn thread_sleeps_as_soon_as_it_has_become_busy() {
+        let start = Instant::now();
+        let mut coalescer = Coalescer::new(start);
+        coalescer.messages = BUSY_MESSAGES;
+        let now = start + WINDOW / 2;
+        coalescer.next_pause(1, now);
+        assert_eq!(coalescer.next_pause(1, now), INTERVAL_MAX);
+    }
+
+    #[test]
+    fn thread_to_which_the_shards_return_sleeps_for_one_window() {
+        assume_busy();
+        let mut coalescer = COALESCER.get();
+        let start = coalescer.window_start;
+        coalescer.woken_at = start;
+        assert_eq!(coalescer.next_pause(8, start), INTERVAL_MAX);
+        assert_eq!(coalescer.next_pause(8, start + WINDOW), Duration::ZERO);
     }
 
     #[test]

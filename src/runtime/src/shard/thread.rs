@@ -183,6 +183,7 @@ impl ShardRuntimes {
     /// Runs the shard until it stops, each time where the placement wants it.
     async fn run<M: ShardMachine + 'static>(&self, mut shard: Box<ShardLoop<M>>) -> io::Result<()> {
         let mut place = Place::SharedThread;
+        let mut is_returning = false;
         while !shard.stopping {
             let (runtime, next_place) = match place {
                 Place::SharedThread => (&self.shared, Place::OwnThread),
@@ -193,11 +194,15 @@ impl ShardRuntimes {
             let (leave, left) = oneshot::channel();
             let placement = self.placement.clone();
             runtime.spawn_boxed(async move {
+                if is_returning {
+                    coalescing::assume_busy();
+                }
                 let outcome = shard.run(|| placement.update() != place).await;
                 let _ = leave.send(outcome.map(|()| shard));
             });
             shard = left.await.map_err(|_| panicked())??;
             place = next_place;
+            is_returning = place == Place::SharedThread;
         }
         Ok(())
     }
