@@ -268,8 +268,7 @@ fn on_dialog_found(router: &dyn Router, call: &mut Call<'_, State>, result: Look
             transfer::on_refer(router, &mut call, id, &message, dialog);
         }
         Method::Refer => {
-            let passable = dialog.filter(|found| !found.is_of_application);
-            let location = passable.map(|found| found.location);
+            let location = dialog.map(|found| found.location);
             in_dialog::forward(&mut call, id, &message, location.as_ref());
         }
         _ => attempt::dial_named_dialog(router, &mut call, id, &message, dialog),

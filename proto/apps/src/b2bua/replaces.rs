@@ -75,7 +75,14 @@ pub(super) fn start_lookup(
     call.set_timer(LOOKUP_TIMER, LOOKUP_TIMEOUT);
 
     let by = requester(router, call, request);
-    dialog_lookup::request(call, other_call, DialogQuery { name, by }, mark);
+    let can_execute =
+        matches!(by, Some(Requester::Referrer(_))) && transfer::is_between_phones(router, call);
+    let query = DialogQuery {
+        name,
+        by,
+        can_execute,
+    };
+    dialog_lookup::request(call, other_call, query, mark);
     LookupStart::Pending
 }
 

@@ -28,7 +28,9 @@ use callring_base::cdr::{CdrTransfer, TransferKind};
 use callring_sip::uri::user_address;
 use callring_sip::{HeaderName, NameAddr, status};
 
-pub(super) use self::policy::{executes_redirect, executes_refer, executes_refer_to};
+pub(super) use self::policy::{
+    executes_redirect, executes_refer, executes_refer_to, is_between_phones,
+};
 use super::legs::{ack_with_previous_sdp, is_leg_live, user_of};
 use super::offer_answer::SdpSync;
 use super::plan;

@@ -142,7 +142,12 @@ impl EventContext<'_> {
 
         // The other call checks this address, so that a UA can transfer only a call that it is in.
         let by = Some(Requester::Restricted(self.call.at(leg).source().address));
-        dialog_lookup::request(&mut self.call, other_call, DialogQuery { name, by }, mark);
+        let query = DialogQuery {
+            name,
+            by,
+            can_execute: false,
+        };
+        dialog_lookup::request(&mut self.call, other_call, query, mark);
         Lookup::Started
     }
 
@@ -196,12 +201,13 @@ impl EventContext<'_> {
         // take a party out of the application's control.
         let is_allowed = match query.by {
             None => is_ringing,
-            Some(Requester::Restricted(address) | Requester::Referrer(address)) => {
-                is_participant(&self.call, address)
+            Some(Requester::Restricted(address)) => is_participant(&self.call, address),
+            // A REFER that is passed would reveal the dialog to its recipient.
+            Some(Requester::Referrer(address)) => {
+                query.can_execute && is_participant(&self.call, address)
             }
         };
         found.executes_transfers = is_ringing || matches!(query.by, Some(Requester::Referrer(_)));
-        found.is_of_application = true;
         is_allowed.then_some(found)
     }
 

@@ -35,6 +35,9 @@ pub(crate) struct DialogQuery {
     pub(crate) name: DialogRef,
     /// Restricts the lookup by its source. `None` for a source that may find any call.
     pub(crate) by: Option<Requester>,
+    /// Whether a referrer's REFER is executed if the response has `executes_transfers`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) can_execute: bool,
 }
 
 /// The source of a lookup, where it affects the result.
@@ -77,10 +80,6 @@ pub(crate) struct FoundDialog {
     /// Whether callring executes the transfers of the named dialog's UA.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) executes_transfers: bool,
-    /// Whether the queried call is an application's. A REFER that is passed must not reveal its
-    /// dialogs, by which the recipient could take a party out of the application's control.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) is_of_application: bool,
     /// The address from which the messages of the dialog at `location` come.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) address: Option<SocketAddr>,
@@ -275,7 +274,6 @@ pub(crate) fn locate<S>(
             || internal_dialog::is_internal(&dialog.flow),
         internal: internal.map(Box::new),
         executes_transfers: false,
-        is_of_application: false,
         address: (!internal_dialog::is_internal(&dialog.flow)).then_some(dialog.flow.remote),
         is_referred: false,
         partner: None,

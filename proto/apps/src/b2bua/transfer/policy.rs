@@ -196,17 +196,19 @@ pub(in crate::b2bua) fn executes_refer_to(
     call: &Call<'_>,
     found: Option<&FoundDialog>,
 ) -> bool {
-    let is_between_phones = |policy: Policy<'_, '_>| {
+    executes_refer(router, call)
+        || (found.is_some_and(|found| found.executes_transfers) && is_between_phones(router, call))
+}
+
+/// Returns whether this leg's REFER would be passed from one phone to another by default.
+pub(in crate::b2bua) fn is_between_phones(router: &dyn Router, call: &Call<'_>) -> bool {
+    Policy::new(router, call).is_some_and(|policy| {
         let sender = policy.at_leg(call.leg());
         let recipient = policy.partner_of(call.leg());
         policy.has_default(&sender)
             && sender.role == Role::Phone
             && recipient.is_some_and(|recipient| recipient.role == Role::Phone)
-    };
-
-    executes_refer(router, call)
-        || (found.is_some_and(|found| found.executes_transfers)
-            && Policy::new(router, call).is_some_and(is_between_phones))
+    })
 }
 
 /// Returns whether callring executes a 3xx to the initial INVITE from the callee at `source`.
