@@ -2,15 +2,14 @@
 //!
 //! Waking another thread costs more than processing a SIP message, so the shards stay on the thread
 //! of the links while it has time to spare. They move apart as soon as it falls behind, and return
-//! once all threads together would leave a quarter of it idle. They cost more apart than together,
-//! so a steady load does not move them back and forth.
+//! once it would keep up again. They cost about half as much again when apart, so that is the case
+//! when all threads together use less than four thirds of a core.
 //!
 //! Both rules are leaky buckets. Each thread's *backlog* grows while the thread runs, and shrinks
 //! while it waits. The CPU time of any thread extends the time for which the shards stay apart.
 //!
 //! That extension needs a load that has *recurred*, with a second backlog soon after the shards
-//! have returned. One backlog may be a burst, and at half of one thread's capacity the higher cost
-//! of running apart would be enough to keep the shards apart.
+//! have returned. One backlog may be only a burst.
 //!
 //! A thread that the host has paused or preempted seems to run, but more threads would only cost
 //! more. Its running time therefore counts only in proportion to its CPU time.
@@ -23,12 +22,12 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::util::Clock;
 
-/// The backlog at which the shards move apart. It is well below the 50 ms after which other members
-/// find a shard silent.
-const BACKLOG_MAX: Duration = Duration::from_millis(15);
+/// The backlog at which the shards move apart. With one more turn, it is still below the 50 ms
+/// after which other members find a shard silent.
+const BACKLOG_MAX: Duration = Duration::from_millis(30);
 /// Waiting reduces the backlog this many times faster than work raises it, so the backlog grows on
-/// a thread that is more than three quarters busy.
-const WAIT_WEIGHT: u32 = 3;
+/// a thread that is more than nine tenths busy.
+const WAIT_WEIGHT: u32 = 9;
 /// Running time counts up to this multiple of the CPU time.
 const PREEMPTION_FACTOR: u32 = 3;
 /// Reading the CPU time is a system call, so it is done once per this much running time.
@@ -38,7 +37,7 @@ const APART_MIN: Duration = Duration::from_millis(100);
 /// The longest that past work keeps the shards apart.
 const APART_MAX: Duration = Duration::from_secs(2);
 /// A load has recurred if it moves the shards apart within this time of their return. That is long
-/// enough for the backlog of a thread that is 77% busy.
+/// enough for the backlog of a thread that is 92% busy.
 const RECURRENCE: Duration = Duration::from_millis(250);
 
 thread_local! {
@@ -142,9 +141,10 @@ impl Placement {
         read_cpu_time: impl Fn() -> Duration,
     ) -> Place {
         let work = meter.count_work(now, read_cpu_time);
-        // CPU time keeps the shards apart for as long as one thread would need to work and wait.
+        // CPU time keeps the shards apart for as long as one thread would need for that work and
+        // its share of waiting.
         let extension = if self.has_load_recurred.load(Ordering::Relaxed) {
-            work + work / WAIT_WEIGHT
+            work * 3 / 4
         } else {
             Duration::ZERO
         };
@@ -232,9 +232,9 @@ mod tests {
     #[test]
     fn shards_are_apart_only_while_one_thread_would_be_too_busy() {
         let phases = [
-            phase(10_000, 70, 20),
-            phase(10_000, 80, 22),
-            phase(10_000, 50, 15),
+            phase(10_000, 85, 32),
+            phase(10_000, 95, 36),
+            phase(10_000, 70, 26),
         ];
         let moves = moves(4, &phases);
         assert!(
@@ -253,16 +253,22 @@ mod tests {
 
     #[test]
     fn burst_moves_the_shards_apart_only_briefly() {
-        // Apart, this load would never leave a quarter of one thread idle.
-        let (steady, burst) = (|| phase(1_000, 45, 20), || phase(20, 100, 20));
+        let (steady, burst) = (|| phase(1_000, 65, 25), || phase(40, 100, 25));
         let moves = moves(4, &[steady(), burst(), steady(), burst(), steady()]);
         assert!(
             matches!(
                 moves[..],
-                [1_000..1_020, 1_100..1_130, 2_020..2_040, 2_120..2_150]
+                [1_020..1_040, 1_120..1_140, 2_060..2_080, 2_160..2_180]
             ),
             "{moves:?}"
         );
+    }
+
+    #[test]
+    fn thread_with_spare_time_catches_up_by_itself() {
+        // At this load, catching up with a delay of 5 ms takes 20 ms.
+        let (steady, catching_up) = (|| phase(1_000, 75, 28), phase(20, 100, 28));
+        assert!(moves(4, &[steady(), catching_up, steady()]).is_empty());
     }
 
     #[test]
