@@ -108,6 +108,24 @@ fn reinvite_on_a_lost_connection_is_acknowledged_behind_a_shared_address() {
     }
 }
 
+/// The shard of a connection redelivers a ringing INVITE until it has stepped aside itself, which
+/// can be later than the shard of the call.
+#[test]
+fn member_that_steps_aside_rejects_a_new_invite_but_not_a_ringing_one() {
+    const RING: &str = "X-Ring: 8000\n";
+    let mut world = World::early(3);
+    let (mut conn, output) = place_call(&mut world, RING);
+    assert_eq!(output, "180 INVITE");
+    world.cut_off(&[0]);
+    world.advance(2 * SECOND);
+    assert!(world.shards(0)[0].is_cut_off());
+
+    conn.write(&mut world, invite(RING));
+    assert_eq!(world.advance(10 * MS), "");
+    conn.write(&mut world, request("INVITE", "new", 1, "new", ""));
+    assert_eq!(world.advance(10 * MS), "503 INVITE");
+}
+
 #[test]
 fn caller_gets_200_on_new_connection() {
     for dies in [true, false] {

@@ -7,6 +7,7 @@
 use callring_app::internal_dialog::is_internal;
 use callring_base::flow::Flow;
 use callring_base::time::Instant;
+use callring_sip::leg::server_key;
 use callring_sip::message::Message;
 use callring_sip::method::Method;
 
@@ -39,7 +40,7 @@ impl IngressHandler<'_> {
         let is_initial = message.is_request() && message.to_tag().is_none();
         let is_rejected = match message.method() {
             Method::Options => is_initial,
-            Method::Invite => is_initial && flow.is_stream(),
+            Method::Invite => is_initial && flow.is_stream() && !self.has_responded_to(message),
             _ => false,
         };
         if is_rejected {
@@ -53,6 +54,14 @@ impl IngressHandler<'_> {
             self.cx.stats.rejected.count("cut_off");
         }
         true
+    }
+
+    /// Returns whether a call of this shard has responded to the INVITE. Its connection's shard
+    /// still redelivers it, because each shard steps aside at its own check.
+    fn has_responded_to(&self, invite: &Message) -> bool {
+        let key = self.calls.of_invite(&server_key(invite));
+        let call = key.and_then(|key| self.calls.get(key));
+        call.is_some_and(|call| call.has_responded)
     }
 
     /// Counts a message of a call, or the response to a probe, as contact.
