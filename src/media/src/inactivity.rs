@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use callring_proto::app::Signal;
 use callring_proto::app::inactivity::{Inactivity, InactivityStep, MediaEndpoint};
+use callring_proto::app::{Signal, SignalError};
 use callring_proto::base::ids::CallId;
 use callring_proto::base::sort::DynSort as _;
 use callring_runtime::node::Node;
@@ -94,7 +94,7 @@ struct SilenceTimer {
     queried_at: Instant,
     /// When the next probe starts.
     probe_at: Instant,
-    /// Whether the call has accepted the latest signal.
+    /// Whether the call has accepted the latest signal that has reached it.
     is_probing: bool,
 }
 
@@ -133,6 +133,17 @@ impl SilenceTimer {
             Some(InactivityStep::Probe)
         } else {
             Some(InactivityStep::ProbeIfCapable)
+        }
+    }
+
+    /// Applies the result of the signal. One that has not reached the call is repeated with the
+    /// next query, because a new probe would have to wait for the endpoint all over again.
+    fn on_signalled(&mut self, result: &Result<(), SignalError>) {
+        match result {
+            Err(SignalError::NoOwner | SignalError::Unresponsive) => {
+                self.probe_at = self.queried_at;
+            }
+            _ => self.is_probing = result.is_ok(),
         }
     }
 
@@ -236,10 +247,11 @@ impl Check {
         });
 
         if let Some(step) = timer.update(activity, now) {
-            timer.is_probing = self.signal(&Inactivity { endpoint, step }.body()).await;
+            let result = self.signal(&Inactivity { endpoint, step }.body()).await;
+            timer.on_signalled(&result);
             // An endpoint that has responded may resume at any moment, and silence would disturb
             // its first words.
-            if timer.is_probing && step == InactivityStep::Continue {
+            if result.is_ok() && step == InactivityStep::Continue {
                 self.play_filler(endpoint, all).await;
             }
         }
@@ -275,18 +287,20 @@ impl Check {
 
         if stop_s.is_some()
             && stop_s != self.call.signalled_server_stop_s
-            && self.signal(Signal::MEDIA_STOPPED).await
+            && self.signal(Signal::MEDIA_STOPPED).await.is_ok()
         {
             self.call.signalled_server_stop_s = stop_s;
         }
     }
 
-    /// Signals the call if this member owns it and reaches a majority. Returns whether the call has
-    /// accepted the signal.
-    async fn signal(&self, body: &[u8]) -> bool {
+    /// Signals the call if this member owns it and reaches a majority.
+    async fn signal(&self, body: &[u8]) -> Result<(), SignalError> {
         let body = [Signal::WITH_MAJORITY, body].concat();
-        role_for(&self.node, self.key).await == CallRole::Owner
-            && self.node.signal(self.key, body).await.is_ok()
+        match role_for(&self.node, self.key).await {
+            CallRole::Owner => self.node.signal(self.key, body).await,
+            CallRole::Replica | CallRole::Absent => Err(SignalError::NoCall),
+            CallRole::Unknown => Err(SignalError::Unresponsive),
+        }
     }
 }
 
@@ -408,6 +422,30 @@ mod tests {
             let (_, probe) = observe(|second| 5_000 + second.min(stop));
             assert_eq!(probe, Some(stop + 10));
         }
+    }
+
+    #[test]
+    fn signal_that_does_not_reach_the_call_is_repeated() {
+        let start = Instant::now();
+        let mut timer = SilenceTimer::new(0, start, start + PROBE_AFTER);
+        let activity = Activity {
+            tag: String::new(),
+            last_rtp_s: 0,
+            last_packet_s: 0,
+            has_sent: true,
+            counts: PacketCounts::default(),
+        };
+
+        for step in [InactivityStep::Probe, InactivityStep::Continue] {
+            for result in [Err(SignalError::NoOwner), Ok(())] {
+                assert_eq!(timer.update(&activity, timer.next_query()), Some(step));
+                timer.on_signalled(&result);
+            }
+        }
+        assert_eq!(timer.queried_at, start + PROBE_AFTER + RECHECK_INTERVAL * 4);
+
+        timer.on_signalled(&Err(SignalError::Ended));
+        assert!(!timer.is_probing);
     }
 
     #[test]

@@ -225,6 +225,13 @@ impl<HeldOutput> Connectivity<'_, HeldOutput> {
         self.cx.initiative.has_regained_since(since)
     }
 
+    /// Like [`Connectivity::has_returned_since`], but ignores a minority as brief as one late
+    /// response can cause.
+    #[must_use]
+    pub fn was_cut_off_since(&self, since: Instant) -> bool {
+        self.cx.initiative.has_had_long_minority_since(since)
+    }
+
     /// Returns whether the policy requires replicas, and no other member can hold one for this call
     /// now.
     #[must_use]

@@ -120,6 +120,8 @@ pub(crate) struct Initiative {
     resumes_at: Option<Instant>,
     /// When the previous minority ended.
     regained_at: Option<Instant>,
+    /// The same for a minority that has lasted for [`ADOPTION_AFTER`].
+    long_minority_ended_at: Option<Instant>,
     /// When this member last regained the majority after a long time without members and endpoints.
     /// While the links come back one by one, a new minority can begin.
     reconnected_at: Option<Instant>,
@@ -184,12 +186,16 @@ impl Initiative {
             return;
         };
         self.regained_at = Some(now);
+        let is_long = now.since(past.since) >= ADOPTION_AFTER;
+        if is_long {
+            self.long_minority_ended_at = Some(now);
+        }
 
         // The majority can also return because a lost member no longer counts, which is no heal.
         let is_healed = responding > past.responding;
         // In a cluster of two, a member that had contact has gone on serving its calls.
         let has_acted = past.has_contact && total == 2;
-        if is_healed && now.since(past.since) >= ADOPTION_AFTER && !has_acted {
+        if is_healed && is_long && !has_acted {
             self.resumes_at = Some(now + RECONNECT_TIME);
             let was_disconnected = !past.has_contact && past.is_alone();
             self.reconnected_at = was_disconnected.then_some(now);
@@ -270,6 +276,11 @@ impl Initiative {
     /// Returns whether this member has been in a minority that ended after `since`.
     pub(crate) fn has_regained_since(&self, since: Instant) -> bool {
         self.regained_at.is_some_and(|at| at > since)
+    }
+
+    /// Like `has_regained_since`, for a long minority.
+    pub(crate) fn has_had_long_minority_since(&self, since: Instant) -> bool {
+        self.long_minority_ended_at.is_some_and(|at| at > since)
     }
 
     /// Returns whether this member must still wait after a long minority, so that the others can

@@ -42,7 +42,7 @@ fn is_silence_inconclusive(
 
     has_lost_path
         || may_lack_address(cx, flow, now)
-        || cx.cluster.connectivity().has_returned_since(since)
+        || cx.cluster.connectivity().was_cut_off_since(since)
         || !cx.cluster.connectivity_mut().may_act(key, now)
 }
 

@@ -7,6 +7,7 @@ use callring_testkit::{CALLER, OFFER};
 use serde_json::json;
 
 use super::fixture::{AppFixture, settings};
+use super::twiml_cluster::TwimlCluster;
 
 fn report(app: &mut AppFixture, step: InactivityStep) -> String {
     let endpoint = MediaEndpoint::Line(1);
@@ -116,4 +117,28 @@ fn endpoint_without_media_and_allow_is_not_probed_at_first() {
     let mut app = AppFixture::up(settings(true), json!([{"stream": {}}]));
     assert_eq!(report(&mut app, InactivityStep::ProbeIfCapable), "");
     assert_stays(app);
+}
+
+/// After one member's failure, each late response of the other survivor begins a minority.
+#[test]
+fn only_a_long_minority_makes_a_probe_inconclusive() {
+    for (ticks, is_lost) in [(25, true), (150, false)] {
+        let mut cluster = TwimlCluster::new();
+        cluster.call(0, "dead", "<Say>hello</Say><Pause length='600'/>");
+        cluster.pass(2);
+        cluster.world.kill(2);
+        cluster.pass(3);
+
+        cluster.world.freeze(1);
+        cluster.report_dead_phone("dead", InactivityStep::Probe);
+        (0..ticks).for_each(|_| cluster.tick());
+        cluster.world.thaw(1, (0, 1), |_| ());
+        for _ in 0..35 {
+            cluster.pass(1);
+            cluster.report_dead_phone("dead", InactivityStep::Continue);
+        }
+
+        let has_bye = cluster.world.labels().iter().any(|label| label == "BYE");
+        assert_eq!(has_bye, is_lost, "{ticks}");
+    }
 }

@@ -160,15 +160,21 @@ impl TwimlCluster {
 
     /// Kills the endpoint of an incoming call, and reports its silence until its probe has failed.
     pub(super) fn lose_phone(&mut self, name: &'static str) {
-        self.dead_phone = Some(name);
-        let steps = std::iter::repeat_n(InactivityStep::Continue, 30);
-        for step in [InactivityStep::Probe].into_iter().chain(steps) {
-            let endpoint = MediaEndpoint::Line(1);
-            let body = Inactivity { endpoint, step }.body();
-            let (node, key) = (self.world.live()[0], self.key(name));
-            (self.world).signal_call(node, key, str::from_utf8(&body).unwrap());
+        self.report_dead_phone(name, InactivityStep::Probe);
+        for _ in 0..30 {
             self.pass(1);
+            self.report_dead_phone(name, InactivityStep::Continue);
         }
+        self.pass(1);
+    }
+
+    /// Kills the endpoint of an incoming call, and reports its silence once.
+    pub(super) fn report_dead_phone(&mut self, name: &'static str, step: InactivityStep) {
+        self.dead_phone = Some(name);
+        let endpoint = MediaEndpoint::Line(1);
+        let body = Inactivity { endpoint, step }.body();
+        let (node, key) = (self.world.live()[0], self.key(name));
+        (self.world).signal_call(node, key, str::from_utf8(&body).unwrap());
     }
 
     pub(super) fn key(&self, name: &str) -> CallId {
