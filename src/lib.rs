@@ -133,11 +133,11 @@ pub use callring_runtime::pki::Pki;
 #[doc(inline)]
 pub use callring_runtime::quic::FabricError;
 #[doc(inline)]
-pub use callring_runtime::shard::{TraceEvent, TraceEventKind};
-#[doc(inline)]
 pub use callring_runtime::stats::{FabricStats, FabricTotals, LinkStats, NodeStats};
 #[doc(inline)]
 pub use callring_runtime::tasks::Tasks;
+#[doc(inline)]
+pub use callring_runtime::trace_events::{TraceEvent, TraceEventKind, Tracing};
 #[doc(inline)]
 pub use callring_runtime::util::Dscp;
 #[cfg(feature = "server")]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use callring_proto::io::{CallEvent, Step};
 use callring_runtime::node::Node;
 use callring_runtime::quality::{CallFacts, QualityLedger};
-use callring_runtime::shard::{TraceEvent, TraceEventKind};
+use callring_runtime::trace_events::{TraceEvent, TraceEventKind};
 use callring_runtime::util::JoinSetExt as _;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;

@@ -14,7 +14,7 @@ use callring_proto::base::ids::CallId;
 use callring_proto::io::{CallEnd, CallEvent, RejectedRequest, Step};
 use callring_proto::sip::message::Message;
 use callring_runtime::quality::LegQuality;
-use callring_runtime::shard::{TraceEvent, TraceEventKind};
+use callring_runtime::trace_events::{TraceEvent, TraceEventKind};
 use data_encoding::BASE64;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};

@@ -35,7 +35,7 @@ use std::time::Duration;
 
 use callring_proto::io::{Step, TraceRules};
 use callring_runtime::node::{Node, NodeConfig};
-use callring_runtime::shard::{TraceEvent, TraceEventKind, Tracing};
+use callring_runtime::trace_events::{TraceEvent, TraceEventKind, Tracing};
 use callring_runtime::util::{BatchPacer, locked};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};

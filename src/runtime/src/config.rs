@@ -14,9 +14,9 @@ use callring_proto::shard::Scope;
 use callring_proto::sip::locator::{BadSealKeys, SealKeys};
 
 use crate::pki::{Identity, Pki};
-use crate::shard::Tracing;
 use crate::store::StoreOptions;
 use crate::tasks::Tasks;
+use crate::trace_events::Tracing;
 use crate::util::Dscp;
 
 /// The configuration of a node. [`Node::start`](crate::node::Node::start) checks what depends on

@@ -45,6 +45,7 @@ pub mod tasks;
 #[cfg(test)]
 mod testing;
 pub mod timeline;
+pub mod trace_events;
 pub mod udp;
 #[allow(missing_docs, reason = "internal")]
 pub mod util;

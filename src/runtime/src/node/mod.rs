@@ -55,8 +55,9 @@ use crate::pki::Identity;
 pub use crate::pki::Pki;
 use crate::quic::FabricError;
 pub use crate::quic::{AdminService, RevocationReport, RevokeError};
-use crate::shard::{Recording, Tracing};
+use crate::shard::Recording;
 use crate::stats::{FabricStats, NodeStats};
+use crate::trace_events::Tracing;
 
 /// The reason why a node has failed permanently or has stopped. Other members take over its calls.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

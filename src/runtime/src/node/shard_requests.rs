@@ -16,7 +16,8 @@ use crate::config::StartError;
 use crate::membership::control::Command;
 use crate::pki::Identity;
 use crate::shard::LocalInput;
-use crate::shard::trace_tap::{TraceTap, Tracing};
+use crate::shard::trace_tap::TraceTap;
+use crate::trace_events::Tracing;
 
 /// The timeout for simple queries.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(1_500);

@@ -61,7 +61,6 @@ pub(crate) mod thread;
 pub(crate) mod trace_tap;
 
 pub use self::recorder::{RecordedEvent, Recording};
-pub use self::trace_tap::{TraceEvent, TraceEventKind, Tracing};
 
 /// The capacity for frames and link events. When it is full, link readers wait (back-pressure).
 const FABRIC_QUEUE: usize = 4_096;

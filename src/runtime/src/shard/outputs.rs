@@ -12,11 +12,12 @@ use callring_proto::cluster::wire;
 use callring_proto::io::{Input, Output, Step};
 use callring_proto::shard::{Shard, TaskRight};
 
-use super::trace_tap::{Direction, TraceEventKind, TraceTap};
+use super::trace_tap::{Direction, TraceTap};
 use super::{EXISTING_CALL_RESERVE, LocalInput, MemberLink, ShardLoop, ShardMachine, coalescing};
 use crate::connections::ConnectionWriter;
 use crate::service_errors::{Service, ServiceKind};
 use crate::store::{HeldOutputs, StoreLink};
+use crate::trace_events::TraceEventKind;
 use crate::udp::Datagram;
 use crate::udp::local_addresses::LocalAddresses;
 

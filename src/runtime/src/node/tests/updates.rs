@@ -3,7 +3,7 @@
 use callring_proto::cluster::policy::ReplicateFrom;
 
 use super::*;
-use crate::shard::Tracing;
+use crate::trace_events::Tracing;
 
 fn tracing() -> Tracing {
     Tracing {
