@@ -134,7 +134,10 @@ impl Tracer {
     /// Makes the shards and the tasks of a node send their events to this tracer. A node already
     /// serves calls while it starts.
     pub(crate) fn connect(&self, node: &mut NodeConfig) {
-        node.tracing = Some(self.tracing().0);
+        node.tracing = Some(Tracing {
+            rules: self.rules().0,
+            events: self.events.clone(),
+        });
 
         let queue = self.events.clone();
         let count_dropped = self.history.drop_counter();
@@ -213,7 +216,7 @@ impl Tracer {
     }
 
     /// Returns the rules in effect, including those of leases, and the time of the next expiry.
-    fn tracing(&self) -> (Tracing, Instant) {
+    fn rules(&self) -> (TraceRules, Instant) {
         let state = locked(&self.state);
         let now = Instant::now();
 
@@ -226,11 +229,7 @@ impl Tracer {
             next_expiry = next_expiry.min(lease.expiry);
         }
 
-        let tracing = Tracing {
-            rules: Arc::new(rules),
-            events: self.events.clone(),
-        };
-        (tracing, next_expiry)
+        (rules, next_expiry)
     }
 
     /// Stores copies of another member's entries, so that they outlive that member.
@@ -302,7 +301,7 @@ impl Tracer {
         let mut collector = Collector::new(node, copies);
         let mut batch = Vec::new();
         let mut pacer = BatchPacer::default();
-        let (Tracing { mut rules, .. }, mut next_expiry) = self.tracing();
+        let (mut rules, mut next_expiry) = self.rules();
 
         loop {
             // The rules change with the configuration, and when a lease starts or expires.
@@ -331,9 +330,8 @@ impl Tracer {
                 }
                 Wakeup::SampledEnd(end) => self.keep_own(Some(end), &mut collector, &rules),
                 Wakeup::Request(Request::ApplyRules) => {
-                    let (tracing, expiry) = self.tracing();
-                    (rules, next_expiry) = (tracing.rules.clone(), expiry);
-                    node.trace(tracing).await;
+                    (rules, next_expiry) = self.rules();
+                    node.trace(rules.clone(), self.events.clone()).await;
                 }
                 Wakeup::Request(Request::Flush) => {
                     while let Ok(event) = events.try_recv() {

@@ -1,7 +1,6 @@
 //! The events that a node's shards report to its tracer, and the setting that selects them.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
@@ -60,7 +59,7 @@ pub enum TraceEventKind {
 pub struct Tracing {
     /// Selects the calls of which all steps and messages are sent. Of any other call, only the end
     /// and the unusual steps are.
-    pub rules: Arc<TraceRules>,
+    pub rules: TraceRules,
     /// If the channel is full, events are dropped and counted.
     pub events: mpsc::Sender<TraceEvent>,
 }

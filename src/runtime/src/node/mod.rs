@@ -33,11 +33,11 @@ use callring_proto::app::{Apps, BoxError, OriginateError, SignalError, Users};
 use callring_proto::base::ids::{CallId, MemberId, NodeId};
 use callring_proto::cluster::policy::ReplicateFrom;
 use callring_proto::cluster::view::View;
-use callring_proto::io::{ControlRequest, ControlResponse};
+use callring_proto::io::{ControlRequest, ControlResponse, TraceRules};
 use callring_proto::queues;
 pub use callring_proto::shard::Scope;
 use callring_proto::shard::{Shard, originate_once, unregister};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 
 pub use self::drain::DrainTimeout;
 pub(crate) use self::node_runtime::NodeRuntime;
@@ -57,7 +57,7 @@ use crate::quic::FabricError;
 pub use crate::quic::{AdminService, RevocationReport, RevokeError};
 use crate::shard::Recording;
 use crate::stats::{FabricStats, NodeStats};
-use crate::trace_events::Tracing;
+use crate::trace_events::{TraceEvent, Tracing};
 
 /// The reason why a node has failed permanently or has stopped. Other members take over its calls.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -477,9 +477,10 @@ impl Node {
         self.runtime.reload_identity(identity).await
     }
 
-    /// Replaces [`NodeConfig::tracing`]. Returns when every shard has been updated.
-    pub async fn trace(&self, tracing: Tracing) {
-        self.runtime.trace(tracing).await;
+    /// Replaces the rules and the channel of [`NodeConfig::tracing`]. Returns when every shard has
+    /// been updated.
+    pub async fn trace(&self, rules: TraceRules, events: mpsc::Sender<TraceEvent>) {
+        self.runtime.trace(Tracing { rules, events }).await;
     }
 
     /// Starts capturing the shards' inputs from outside the cluster and their output to endpoints.

@@ -143,7 +143,7 @@ impl NodeRuntime {
     pub(super) fn trace_tap(&self, tracing: Tracing) -> TraceTap {
         TraceTap {
             to: tracing.events,
-            rules: tracing.rules,
+            rules: Arc::new(tracing.rules),
             bound: self.bound_addresses(),
             counters: self.counters.clone(),
         }

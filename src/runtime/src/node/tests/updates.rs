@@ -1,13 +1,14 @@
 //! Tests that no SIP message overtakes the settings that it must find.
 
 use callring_proto::cluster::policy::ReplicateFrom;
+use callring_proto::io::TraceRules;
 
 use super::*;
 use crate::trace_events::Tracing;
 
 fn tracing() -> Tracing {
     Tracing {
-        rules: Arc::default(),
+        rules: TraceRules::default(),
         events: tokio::sync::mpsc::channel(1).0,
     }
 }
@@ -37,7 +38,8 @@ async fn update_returns_only_when_a_busy_shard_has_applied_it() {
     let address = node.sip_addrs()[0].0;
 
     client.send_to(b"spin", address).await.unwrap();
-    node.trace(tracing()).await;
+    let Tracing { rules, events } = tracing();
+    node.trace(rules, events).await;
     assert_eq!(log.count("trace"), 2);
 
     client.send_to(b"spin", address).await.unwrap();
