@@ -74,7 +74,8 @@ async def consultation(site):
         ("agent", AGENT, EXPERT, CALLER),
     ):
         assert seconds(wavs[name], 0, own) > 0.5 and seconds(wavs[name], 1, heard) > 0.15
-        assert seconds(wavs[name], 0, other) + seconds(wavs[name], 1, other) < 0.1
+        leaked = [seconds(wavs[name], channel, other) for channel in (0, 1)]
+        assert sum(leaked) < 0.1, f"the recording {name} has {leaked} s of {other} Hz"
     await until("the spools are empty", lambda: not spooled())
     await studio.empty()
 

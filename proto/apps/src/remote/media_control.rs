@@ -139,7 +139,7 @@ impl MediaControl<'_> {
         let may_spool = !self.uploads.open.has_audio();
         if !self.uploads.spooled.has_place() {
             if may_spool {
-                self.uploads.spooled.update(self.legs.recordings, now);
+                self.uploads.spooled.start(self.legs.recordings, now);
             }
             self.uploads.on_file_starting(self.legs.recordings, now);
         }
@@ -176,9 +176,10 @@ impl MediaControl<'_> {
         if let Some(step) = self.next_recovery() {
             return Some(step);
         }
-        // A pause is urgent, and a recording must start before the prompts that it includes.
+        // A pause or an end is urgent. A recording starts or resumes only after the removals, or it
+        // would include the partner, bot or room that its leg has just left.
         let spooled = &mut *self.uploads.spooled;
-        if spooled.is_active() && spooled.update(self.legs.recordings, self.legs.now) {
+        if spooled.follow(self.legs.recordings, self.legs.now) {
             return Some((MediaStep::Record(0), StepPurpose::Record));
         }
         let lines = &self.engine.actual.lines;
@@ -465,25 +466,31 @@ impl MediaControl<'_> {
 
     /// Returns the next step that adds something needed on the existing lines.
     fn next_addition(&mut self, joins: &Joins) -> NextStep {
-        let actual = &mut self.engine.actual;
-        let recordings = if self.uploads.spooled.is_active() {
-            &[]
-        } else {
-            self.legs.recordings.as_slice()
-        };
         // A recording that includes prompts must start before them.
-        if recordings.iter().any(|recording| recording.has_prompts)
-            && let Some(step) = actual.record(recordings)
+        let mut recordings = self.legs.recordings.iter();
+        if recordings.any(|recording| recording.has_prompts)
+            && let Some(step) = self.next_recording()
         {
             return Some(step);
         }
 
         for party in self.legs.parties.iter_mut() {
-            if let Some(step) = next_line_step(actual, party) {
+            if let Some(step) = next_line_step(&mut self.engine.actual, party) {
                 return Some(step);
             }
         }
-        actual.record(recordings).or_else(|| actual.join(joins))
+        self.next_recording()
+            .or_else(|| self.engine.actual.join(joins))
+    }
+
+    /// Returns the step that starts or resumes the recordings that are due.
+    fn next_recording(&mut self) -> NextStep {
+        let spooled = &mut *self.uploads.spooled;
+        if !spooled.is_active() {
+            return self.engine.actual.record(self.legs.recordings);
+        }
+        let has_changed = spooled.start(self.legs.recordings, self.legs.now);
+        has_changed.then_some((MediaStep::Record(0), StepPurpose::Record))
     }
 
     /// Returns the step that measures a recording's silence, if that is due.

@@ -51,7 +51,7 @@ impl Entry {
         !self.has_ended && recording.is_started && recording.name == self.name
     }
 
-    /// Takes over the changes of its recording, which is `None` if it has ended.
+    /// Takes over the changes of its recording, which is `None` if it has ended, except a resumption.
     fn follow(&mut self, recording: Option<&Recording>, now: Ms) {
         let Some(recording) = recording else {
             self.has_ended = true;
@@ -60,12 +60,16 @@ impl Entry {
         };
 
         self.leg = recording.leg;
-        self.activity = match (recording.is_paused, recording.skips_pause) {
-            (false, _) => RecordingActivity::Running,
-            (true, false) => RecordingActivity::Paused,
-            (true, true) => RecordingActivity::Skipping,
-        };
-        if self.activity == RecordingActivity::Skipping {
+        match (recording.is_paused, recording.skips_pause) {
+            (false, _) => {}
+            (true, false) => self.set_activity(RecordingActivity::Paused, now),
+            (true, true) => self.set_activity(RecordingActivity::Skipping, now),
+        }
+    }
+
+    fn set_activity(&mut self, activity: RecordingActivity, now: Ms) {
+        self.activity = activity;
+        if activity == RecordingActivity::Skipping {
             self.stopped_at.get_or_insert(now);
         } else if let Some(stopped_at) = self.stopped_at.take() {
             self.origin += now.saturating_sub(stopped_at);
@@ -117,18 +121,25 @@ impl SpooledRecordings {
         Some(entries.find(|entry| entry.belongs_to(recording))?.number)
     }
 
-    /// Takes over the changes of the call's recordings. Returns whether a step must be sent.
-    pub(super) fn update(&mut self, recordings: &mut [Recording], now: Ms) -> bool {
+    /// Takes over the changes of the call's recordings that [`Self::start`] does not, such as pauses
+    /// and ends. Returns whether a step must be sent.
+    pub(super) fn follow(&mut self, recordings: &[Recording], now: Ms) -> bool {
         let before = self.entries.clone();
         for entry in &mut self.entries {
             let recording = recordings.iter().find(|other| entry.belongs_to(other));
             entry.follow(recording, now);
         }
+        std::mem::take(&mut self.is_stale) || self.entries != before
+    }
 
-        for recording in recordings {
-            if let Some(number) = recording.running_part()
-                && self.number_of(recording).is_none()
-            {
+    /// Starts and resumes the recordings that are due. Returns whether a step must be sent.
+    pub(super) fn start(&mut self, recordings: &mut [Recording], now: Ms) -> bool {
+        let before = self.entries.clone();
+        for recording in recordings.iter_mut().filter(|other| !other.is_paused) {
+            let mut entries = self.entries.iter_mut();
+            if let Some(entry) = entries.find(|entry| entry.belongs_to(recording)) {
+                entry.set_activity(RecordingActivity::Running, now);
+            } else if let Some(number) = recording.running_part() {
                 recording.is_started = true;
                 self.entries.push(Entry {
                     number,
@@ -141,8 +152,7 @@ impl SpooledRecordings {
                 });
             }
         }
-
-        std::mem::take(&mut self.is_stale) || self.entries != before
+        self.entries != before
     }
 
     /// Returns the list that a `Record` step carries.

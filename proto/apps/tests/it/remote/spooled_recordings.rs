@@ -10,7 +10,7 @@ use callring_apps::remote::Settings;
 use callring_apps::speech::{TRANSCRIBE, TranscriptionJob};
 use callring_proto::app::Method::Invite;
 use callring_proto::app::{EndedBy, Reason};
-use callring_testkit::{CALLER, OFFER};
+use callring_testkit::{ANSWER, CALLEE, CALLER, OFFER};
 use serde_json::{Value, json};
 
 use super::fixture::{AppFixture, settings};
@@ -98,6 +98,60 @@ fn replaced_recording_is_uploaded_while_the_next_one_runs() {
     app.command(json!([{"record": {}}]));
     assert_eq!(uploads(&mut app), [("call".to_owned(), first, 0)]);
     assert!(matches!(spooled(&app)[..], [(next, Running)] if next != first));
+}
+
+/// Returns the names of the steps that these commands cause, without their arguments.
+fn steps_of(app: &mut AppFixture, commands: Value) -> Vec<String> {
+    app.steps();
+    app.command(commands);
+    let steps = app.steps();
+    let names = steps.split(' ').filter_map(|word| word.split_once('('));
+    names.map(|(name, _)| name.to_owned()).collect()
+}
+
+/// Returns a caller that is bridged with an agent, and has a running and a paused recording.
+fn bridged() -> AppFixture {
+    let mut app = answered(json!([{"record": {}}, {"record": {"name": "paused"}}]));
+    let pause = json!({"pause_recording": {"name": "paused"}});
+    let dial = json!({"dial": {"to": format!("sip:{CALLEE}"), "as": "agent", "join": "caller"}});
+    app.command(json!([pause, dial]));
+    app.ua_responds(CALLEE, &Invite, 200, ANSWER);
+    app.on("answered", json!([]));
+    app
+}
+
+#[test]
+fn recording_starts_or_resumes_only_after_the_previous_bridge_has_ended() {
+    for command in [
+        json!({"record": {"name": "agent"}, "leg": "agent"}),
+        json!({"record": {"name": "agent", "prompts": true}, "leg": "agent"}),
+        json!({"resume_recording": {}}),
+    ] {
+        let steps = steps_of(&mut bridged(), json!([{"hold": {}}, command]));
+        assert_eq!(steps, ["Part", "Record"], "{command}");
+    }
+}
+
+#[test]
+fn pause_does_not_wait_for_the_end_of_a_bridge() {
+    let pause = json!({"pause_recording": {"name": "call"}});
+    let record = json!({"record": {"name": "agent"}, "leg": "agent"});
+    let steps = steps_of(&mut bridged(), json!([{"hold": {}}, pause, record]));
+    assert_eq!(steps, ["Record", "Part", "Record"]);
+}
+
+#[test]
+fn recording_starts_only_after_the_previous_bot_or_room_has_been_left() {
+    for (what, options) in [("stream", json!({})), ("conference", json!({"name": "r"}))] {
+        let mut app = answered(json!([{"record": {}}]));
+        app.command(json!([{what: options}]));
+        if what == "conference" {
+            app.on("conference_joined", json!([]));
+        }
+        let record = json!({"record": {"name": "second"}});
+        let steps = steps_of(&mut app, json!([{"stop": {"what": what}}, record]));
+        assert_eq!(steps, ["CloseStream", "Record"], "{what}");
+    }
 }
 
 #[test]
