@@ -51,7 +51,7 @@ impl Entry {
         !self.has_ended && recording.is_started && recording.name == self.name
     }
 
-    /// Takes over the changes of its recording, which is `None` if it has ended, except a resumption.
+    /// Takes over each change of its recording except a resumption. `None` means that it has ended.
     fn follow(&mut self, recording: Option<&Recording>, now: Ms) {
         let Some(recording) = recording else {
             self.has_ended = true;
@@ -121,8 +121,8 @@ impl SpooledRecordings {
         Some(entries.find(|entry| entry.belongs_to(recording))?.number)
     }
 
-    /// Takes over the changes of the call's recordings that [`Self::start`] does not, such as pauses
-    /// and ends. Returns whether a step must be sent.
+    /// Takes over the changes of the call's recordings that [`Self::start`] does not, such as
+    /// pauses and ends. Returns whether a step must be sent.
     pub(super) fn follow(&mut self, recordings: &[Recording], now: Ms) -> bool {
         let before = self.entries.clone();
         for entry in &mut self.entries {
