@@ -161,7 +161,7 @@ impl RoomHosts {
                 continue;
             }
 
-            if let Some(token) = rooms.token_of(run.key, &exit) {
+            if let Some(token) = rooms.note_exit(run.key, &exit, run.epoch, ms(env)) {
                 rooms.remove(token, true, ms(env));
             }
             match rooms.outcome(run.key, &exit) {

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use callring_apps::conference::{Exit, JoinError, ROOM_FULL, RoomKey, host_rank};
 use callring_proto::app::{BoxError, TaskRun};
-use callring_proto::base::ids::{CallId, NodeId};
+use callring_proto::base::ids::NodeId;
 use callring_proto::base::sort::DynSort as _;
 use callring_proto::cluster::view::{Role, View};
 use callring_runtime::node::Node;
@@ -27,7 +27,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::host::{DespiteDrain, Join, Presence, RoomReply, RoomRequest};
+use super::host::{DespiteDrain, Join, Presence, ReportedExit, RoomReply, RoomRequest};
 use crate::stream::Streams;
 use crate::stream::client::{
     CANDIDATES_MAX, Placement, StreamHandle, hosting_service, is_stopping, newest_first,
@@ -340,11 +340,15 @@ struct ExitReplies {
 async fn report_exit(
     streams: &Streams,
     node: &Node,
-    call: CallId,
+    run: &TaskRun,
     exit: &Exit,
     trusts_stale: bool,
 ) -> ExitReplies {
-    let message = HostRequest::Room(RoomRequest::Leave(call, exit.clone()));
+    let reported = ReportedExit {
+        exit: exit.clone(),
+        epoch: Some(run.epoch),
+    };
+    let message = HostRequest::Room(RoomRequest::Leave(run.key, reported));
     let mut outcome = ExitOutcome::Unknown;
     let mut is_complete = true;
     for Candidate { host, .. } in candidates(&node.view(), &exit.app, &exit.room) {
@@ -391,7 +395,7 @@ pub(crate) async fn leave(streams: Arc<Streams>, run: TaskRun) -> Result<Vec<u8>
     // If no member knows the outcome, the room may be moving, so its next host is awaited.
     for waits in 0..=EXIT_WAITS_MAX {
         let has_waited = waits > 0;
-        let replies = report_exit(&streams, node, run.key, &exit, has_waited).await;
+        let replies = report_exit(&streams, node, &run, &exit, has_waited).await;
         match replies.outcome {
             ExitOutcome::Ended(ids) => return Ok(postcard::to_vec(&ids)?),
             ExitOutcome::Continues => return Ok(postcard::to_vec(&Vec::<u64>::new())?),

@@ -44,6 +44,16 @@ pub(crate) struct Join {
     pub(crate) version: StepVersion,
 }
 
+/// An exit, as a call's owner reports it.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct ReportedExit {
+    #[serde(flatten)]
+    pub(super) exit: Exit,
+    /// That owner's epoch. Release 0.1 sends none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) epoch: Option<u32>,
+}
+
 /// The name of an application, and the name of one of its rooms.
 type RoomName = (String, String);
 
@@ -59,7 +69,7 @@ pub(crate) enum RoomRequest {
     /// Asks for a seat.
     Join(Box<Join>, CurrentSeat, DespiteDrain),
     /// Removes a call's leg, and asks whether the room has ended with it.
-    Leave(CallId, Exit),
+    Leave(CallId, ReportedExit),
     /// Ends the conference with this ID.
     End(RoomName, u64),
     /// Plays these prompts to the room.
@@ -210,8 +220,10 @@ impl RoomHost {
                 RoomReply::Done(false)
             }
             RoomRequest::Locate((app, name), _) => RoomReply::Located(self.presence(app, name)),
-            RoomRequest::Leave(call, exit) => {
-                if let Some(token) = self.with_rooms(|rooms, _| rooms.token_of(*call, exit)) {
+            RoomRequest::Leave(call, ReportedExit { exit, epoch }) => {
+                let epoch = epoch.unwrap_or_default();
+                let seat = self.with_rooms(|rooms, now| rooms.note_exit(*call, exit, epoch, now));
+                if let Some(token) = seat {
                     streams.host.release(streams, token, Release::Ended);
                 }
                 RoomReply::Outcome(self.with_rooms(|rooms, _| rooms.outcome(*call, exit)))

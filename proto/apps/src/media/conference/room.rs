@@ -34,7 +34,7 @@ const PROMPTS_MAX: usize = 32;
 const APPLIED_MAX: usize = 2 * PARTICIPANTS_MAX as usize;
 
 /// A call and a [`Participant::number`].
-type ParticipantId = (CallId, u32);
+pub(super) type ParticipantId = (CallId, u32);
 
 /// The host's entry for one participant or ringing leg. The token of the leg's stream identifies
 /// it.

@@ -9,18 +9,22 @@ use std::collections::{BTreeMap, VecDeque};
 
 use callring_base::ids::CallId;
 
+use super::room::ParticipantId;
 use super::{Exit, Participant, ROOM_FULL, Room, RoomReport, Seat, StepVersion};
 use crate::media::commands::StreamPhase;
 
 /// For how long an empty room is kept, so that late participants and exits learn of its end.
 const EMPTY_ROOM_TTL_MS: u64 = 60_000;
+/// For how long an exit is remembered, so that a late request does not seat its participant again.
+const EXIT_TTL_MS: u64 = 60_000;
 
 /// Why a host does not seat a participant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JoinError {
     /// The room or the host has no space.
     Full,
-    /// The leg already has a seat from a later owner of its call, or from a later media request.
+    /// The leg already has a seat from a later owner of its call or from a later media request, or
+    /// it has left since the request was sent.
     Superseded,
 }
 
@@ -72,6 +76,10 @@ pub struct Rooms {
     room_by_token: BTreeMap<u64, RoomKey>,
     /// When each room that has become empty is removed.
     expiries: VecDeque<(u64, RoomKey)>,
+    /// The participants that have left lately, each with the epoch of the owner that reported it.
+    exits: BTreeMap<ParticipantId, u32>,
+    /// When each of those is forgotten.
+    exit_expiries: VecDeque<(u64, ParticipantId)>,
     last_serial: u64,
 }
 
@@ -148,7 +156,7 @@ impl Rooms {
     ///
     /// # Errors
     /// If the room or, without `has_space`, the host is full, or if a later request has already
-    /// seated the leg.
+    /// seated the leg or reported its exit.
     pub fn join(
         &mut self,
         app: &str,
@@ -158,6 +166,14 @@ impl Rooms {
         has_space: bool,
         now: u64,
     ) -> Result<RoomKey, JoinError> {
+        // An exit can overtake a step. Its seat would make the room seem to continue after the last
+        // participant's exit, and no call would report the end or upload the recording. Only a
+        // later owner may still have the leg in the room, after a partition.
+        let exit_epoch = self.exits.get(&seat.participant_id());
+        if exit_epoch.is_some_and(|epoch| *epoch >= seat.version.epoch) {
+            return Err(JoinError::Superseded);
+        }
+
         let name = (app, seat.participant.room.as_str());
         let found = self.room_to_enter(name, &seat);
         let room = found.as_ref().map(|key| &self.rooms[key]);
@@ -278,10 +294,20 @@ impl Rooms {
         }
     }
 
-    /// Returns the token of a participant that is about to leave.
-    #[must_use]
-    pub fn token_of(&self, call: CallId, exit: &Exit) -> Option<u64> {
-        let matches = |seat: &Seat| seat.participant_id() == (call, exit.number);
+    /// Notes an exit that the call's owner with this `epoch` reports. Returns the token of the seat
+    /// that is to be removed, if the participant has one here.
+    pub fn note_exit(&mut self, call: CallId, exit: &Exit, epoch: u32, now: u64) -> Option<u64> {
+        while let Some((_, id)) = self.exit_expiries.pop_front_if(|(at, _)| *at <= now) {
+            self.exits.remove(&id);
+        }
+        let id = (call, exit.number);
+        let highest_epoch = self.exits.entry(id).or_insert_with(|| {
+            self.exit_expiries.push_back((now + EXIT_TTL_MS, id));
+            epoch
+        });
+        *highest_epoch = epoch.max(*highest_epoch);
+
+        let matches = |seat: &Seat| seat.participant_id() == id;
         let key = self.find((&exit.app, &exit.room), |room| room.find(matches).is_some())?;
         self.rooms[&key].find(matches)
     }

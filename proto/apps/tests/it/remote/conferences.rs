@@ -281,21 +281,29 @@ fn returning(seat: &mut Seat) {
     seat.participant.state.id = ROOM_ID;
 }
 
-fn outcome(rooms: &Rooms, token: u64, id: u64) -> Option<Vec<u64>> {
-    let state = RoomState {
-        id,
-        ..RoomState::default()
-    };
-    rooms.outcome(
-        call(token),
-        &Exit {
-            app: "menu".into(),
-            room: "r".into(),
-            number: 0,
-            state,
-            ends: false,
+fn exit_from(id: u64) -> Exit {
+    Exit {
+        app: "menu".into(),
+        room: "r".into(),
+        number: 0,
+        state: RoomState {
+            id,
+            ..RoomState::default()
         },
-    )
+        ends: false,
+    }
+}
+
+fn outcome(rooms: &Rooms, token: u64, id: u64) -> Option<Vec<u64>> {
+    rooms.outcome(call(token), &exit_from(id))
+}
+
+/// Reports the exit of the participant with this token from the room 101.
+fn leave(rooms: &mut Rooms, token: u64, now: u64) -> Option<Vec<u64>> {
+    if let Some(seat) = rooms.note_exit(call(token), &exit_from(101), 1, now) {
+        rooms.remove(seat, true, now);
+    }
+    outcome(rooms, token, 101)
 }
 
 #[test]
@@ -373,4 +381,30 @@ fn only_the_last_exit_ends_a_room_and_none_during_a_move() {
         rooms.remove(1, true, now);
         assert_eq!(outcome(rooms, 1, ROOM_ID), expected);
     }
+}
+
+#[test]
+fn step_that_its_exit_has_overtaken_does_not_keep_the_room_from_ending() {
+    // The leg is entering, or a successor is checking its seat.
+    for is_seated in [false, true] {
+        let rooms = &mut Rooms::default();
+        join(rooms, 1, |_| {}).unwrap();
+        if is_seated {
+            join(rooms, 2, |_| {}).unwrap();
+        }
+        assert_eq!(leave(rooms, 2, 0), Some(vec![]));
+        let late = join(rooms, 3, |seat| seat.call = call(2));
+        assert_eq!(leave(rooms, 1, 0), Some(vec![101]));
+        assert_eq!(late, Err(JoinError::Superseded));
+    }
+}
+
+#[test]
+fn exit_bars_neither_a_later_owner_nor_a_new_entry_and_is_forgotten() {
+    let rooms = &mut Rooms::default();
+    (1..=3).for_each(|token| assert_eq!(leave(rooms, token, 0), None));
+    assert!(join(rooms, 1, |seat| seat.version = (2, 1).into()).is_ok());
+    assert!(join(rooms, 2, |seat| seat.participant.number = 1).is_ok());
+    leave(rooms, 4, 60_000);
+    assert!(join(rooms, 3, |_| {}).is_ok());
 }

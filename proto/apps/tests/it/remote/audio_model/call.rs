@@ -146,7 +146,8 @@ impl Call {
 
             if let Some(run) = self.app.take(LEAVE_ROOM) {
                 let exit = postcard::from_bytes(&run.task.payload).unwrap();
-                self.app.finish(&run, &self.host.leave(run.key, &exit));
+                let ids = self.host.leave(run.key, &exit, run.epoch);
+                self.app.finish(&run, &ids);
             } else if let Some(run) = self.app.take(DELIVER_RECORDING) {
                 self.upload(&run);
             } else if self.handled < self.app.shard.world.sent.len() {

@@ -83,11 +83,11 @@ impl Host {
     }
 
     /// Executes an exit, and returns the room's IDs if it has ended with that.
-    pub(super) fn leave(&mut self, call: CallId, exit: &Exit) -> Vec<u64> {
+    pub(super) fn leave(&mut self, call: CallId, exit: &Exit, epoch: u32) -> Vec<u64> {
         if exit.ends {
             self.rooms.end((APP, &exit.room), exit.state.id, 0);
         }
-        if let Some(token) = self.rooms.token_of(call, exit) {
+        if let Some(token) = self.rooms.note_exit(call, exit, epoch, 0) {
             self.close(token);
         }
         self.rooms.outcome(call, exit).unwrap_or_default()
