@@ -7,7 +7,8 @@ from pathlib import Path
 
 from call_queue import channels, seconds
 from hosts import HERE, VIRTUAL, spooled, until
-from studio import Puppet, Studio, share
+from leg_audio import seconds_of
+from studio import Puppet, Studio
 
 HOLD, CALLER, AGENT, EXPERT, SPEECH = 300, 400, 600, 800, 900
 
@@ -26,16 +27,6 @@ class SpeechServer:
         audio = Path("sounds/speech.wav").read_bytes()
         writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(audio), audio))
         writer.close()
-
-
-def frames_with(wav: bytes, hz: int) -> int:
-    """Counts the frames of 20 ms that have this tone. A frame in which another tone starts or stops
-    has less than 0.1 of its energy there."""
-    return sum(
-        share(track[start : start + 160], hz) > 0.3
-        for track in channels(wav)
-        for start in range(0, len(track), 160)
-    )
 
 
 async def consultation(site):
@@ -84,8 +75,10 @@ async def consultation(site):
         ("agent", AGENT, EXPERT, CALLER),
     ):
         assert seconds(wavs[name], 0, own) > 0.5 and seconds(wavs[name], 1, heard) > 0.15
-        leaked = frames_with(*wavs[name], other)
-        assert not leaked, f"the recording {name} has {leaked} frames of {other} Hz"
+        for track in channels(*wavs[name]):
+            # A frame in which another tone starts or stops has a little of this one too.
+            loud, faint = seconds_of(track, other, 0.3), seconds_of(track, other)
+            assert not loud and faint <= 0.1, f"{name} has {loud} s and {faint} s of {other} Hz"
     await until("the spools are empty", lambda: not spooled())
     await studio.empty()
 

@@ -83,9 +83,14 @@ def speak(bot, hz, seconds):
         bot.send({"event": "media", "media": {"payload": payload}})
 
 
-def seconds_of(samples, hz):
-    frames = range(0, len(samples) - 160, 160)
-    return sum(share(samples[at : at + 160], hz) > 0.1 for at in frames) / 50
+def seconds_of(samples, hz, threshold=0.1):
+    """Returns the duration of the frames in which this tone has more than that share of the energy.
+
+    Silence is removed first. On a busy machine a sender falls behind its timestamps, and the
+    recording then has gaps between its packets. Those would count as part of the tone."""
+    sound = [sample for sample in samples if sample]
+    frames = range(0, len(sound) - 159, 160)
+    return sum(share(sound[at : at + 160], hz) > threshold for at in frames) / 50
 
 
 def count(call, hz):

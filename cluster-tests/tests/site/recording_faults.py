@@ -217,7 +217,8 @@ class Round:
         await self.recovery.aclose()
         await until("the spools are empty", lambda: not spooled())
         uploads = await self.centre.uploads(3)
-        assert sorted(name for name, _ in uploads) == ["bot", "bridge", self.room["name"]]
+        lengths = [(name, len(samples)) for name, samples in uploads]
+        assert sorted(name for name, _ in uploads) == ["bot", "bridge", self.room["name"]], lengths
 
         heard = {kind: count(call, DURING) / 50 for kind, call in self.listeners.items()}
         due = sent | {"room": heard["room"] - UNWRITTEN_S}

@@ -87,7 +87,6 @@ async def bridge(site):
     for call, before in zip((caller, agent), invites, strict=True):
         await call.hears("INVITE", times=before + 1)
     await receives(caller, AGENT)
-    # A lagging sender leaves fragments of frames, which also have the neighbouring frequencies.
     await says(agent, ENTRY)
     await caller.end()
 
