@@ -581,7 +581,7 @@ impl<'a, S> Call<'a, S> {
 
     /// Sends a signal to another call or to this one. The target's application receives it as
     /// [`Event::Signal`], on whichever member owns that call. The signal is dropped if the
-    /// call does not exist, and may be delivered twice if the owner fails meanwhile.
+    /// call does not exist, and may be delivered twice if an owner fails or stalls meanwhile.
     pub fn signal(&mut self, call: CallId, body: impl Into<Bytes>) {
         self.push_command(Command::Signal(call, body.into()));
     }

@@ -109,6 +109,7 @@ pub struct World {
     /// The number of internal messages queued so far.
     pub count: u64,
     epoch: u64,
+    last_request_id: u64,
     /// The session number of all links.
     session: u64,
     /// The blocked links, as (from, to).
@@ -171,6 +172,7 @@ impl World {
             queue: BTreeMap::new(),
             count: 0,
             epoch: 1,
+            last_request_id: 0,
             session: 1,
             cuts: Vec::new(),
             links: Links::default(),
@@ -399,7 +401,9 @@ impl World {
 
     /// Sends a control request. Its response is added to `answers`.
     pub fn ask(&mut self, node: usize, request: ControlRequest) {
-        self.input(node, Input::Control { id: 1, request });
+        self.last_request_id += 1;
+        let id = self.last_request_id;
+        self.input(node, Input::Control { id, request });
     }
 
     /// Sends a control request that the node handles alone, and returns the response.

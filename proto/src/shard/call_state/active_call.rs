@@ -22,6 +22,7 @@ use callring_sip::leg::Leg;
 use callring_sip::message::Message;
 use callring_sip::resolve::TargetSet;
 
+use super::accepted_signals::AcceptedSignals;
 use super::accounting::{Accounting, CdrCoverage};
 use super::anti_amplification::SendBudget;
 use super::index_entry::IndexEntry;
@@ -86,6 +87,7 @@ pub(crate) struct ActiveCall {
     pub(crate) request_sent_at: Option<Instant>,
     /// Why the application rejected the last signal (a message from outside SIP).
     pub(crate) signal_rejection: Option<SignalRejection>,
+    pub(crate) accepted_signals: AcceptedSignals,
     /// The application's requests that cannot be sent yet.
     pub(crate) deferred: Vec<DeferredRequest>,
     /// When the first message arrived that found the call without an owner. The first output
@@ -226,6 +228,7 @@ impl ActiveCall {
             liveness_probes: super::LivenessProbes::default(),
             request_sent_at: None,
             signal_rejection: None,
+            accepted_signals: AcceptedSignals::default(),
             deferred: Vec::new(),
             ended_peers: Vec::new(),
             send_budget: None,
@@ -313,6 +316,7 @@ impl ActiveCall {
             user,
             lingering,
             accounting,
+            accepted_signals,
         } = snapshot;
 
         peers.truncate(PEERS_PER_CALL_MAX);
@@ -346,6 +350,7 @@ impl ActiveCall {
 
         let with_app = |app, state| Self {
             accounting,
+            accepted_signals,
             tasks,
             timers: timers.map(|(id, ms)| (id, written + span(ms))).collect(),
             started: written - span(age_ms),

@@ -1,5 +1,6 @@
 //! The state of one call in memory. [`super::stored`] has its layout in a record.
 
+mod accepted_signals;
 mod accounting;
 mod active_call;
 mod anti_amplification;
@@ -11,6 +12,7 @@ mod pending_setup;
 mod snapshot;
 mod tasks;
 
+pub(crate) use self::accepted_signals::{AcceptedSignals, SignalId};
 pub(crate) use self::accounting::{Accounting, CallAges, Delivery, MainLegEnd, remote_party};
 pub(crate) use self::active_call::{
     ActiveCall, DeferredRequest, InstantCount, LegSummary, ProbeResult, UnreadableCall,

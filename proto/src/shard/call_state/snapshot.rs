@@ -7,6 +7,7 @@ use callring_sip::dialog::Dialog;
 use callring_sip::effect::LegId;
 use callring_sip::leg::{LegSnapshot, LegSnapshotExt, PendingInviteSnapshot};
 
+use super::accepted_signals::AcceptedSignals;
 use super::accounting::Accounting;
 use super::lingering::Lingering;
 use super::tasks::Tasks;
@@ -34,6 +35,7 @@ pub(crate) struct CallSnapshot {
     pub(crate) lingering: Option<Box<Lingering>>,
     /// `None` if the accounting can be derived from the legs.
     pub(crate) accounting: Option<Accounting>,
+    pub(crate) accepted_signals: AcceptedSignals,
 }
 
 /// The legs of a [`CallSnapshot`].

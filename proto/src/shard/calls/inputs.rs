@@ -15,7 +15,7 @@ use callring_base::ids::CallId;
 use callring_base::limits::HELD_OUTPUTS_PER_CALL_MAX;
 use callring_base::reason::{EndedBy, Reason};
 use callring_base::task::{TaskOutcome, TaskRun};
-use callring_base::time::Instant;
+use callring_base::time::{Instant, millis};
 use callring_sip::call::ResponseDisposition;
 use callring_sip::dialog::{DialogState, has_sdp};
 use callring_sip::effect::LegId;
@@ -26,7 +26,7 @@ use super::target_refresh::RefreshReason;
 use super::{CallsHandler, Drive};
 use crate::io::{Output, Step};
 use crate::shard::call_runner::{CallRunner, InDialogAuth, SenderCheck};
-use crate::shard::call_state::ActiveCall;
+use crate::shard::call_state::{ActiveCall, SignalId};
 use crate::shard::common::{GatedOutput, Requester, RunId, Trigger};
 use crate::shard::context::ShardContext;
 use crate::shard::stored;
@@ -286,7 +286,7 @@ impl CallsHandler<'_> {
             return Err(SignalError::Refused(SignalRejection::Full));
         }
 
-        self.on_signal(key, body, now)?;
+        self.deliver_signal(key, Some(SignalId::of(requester)), body, now)?;
 
         let reply = GatedOutput::SignalReply(requester, None);
         if let Some(call) = self.calls.get_mut(key)
@@ -307,6 +307,17 @@ impl CallsHandler<'_> {
         body: Bytes,
         now: Instant,
     ) -> Result<(), SignalError> {
+        self.deliver_signal(key, None, body, now)
+    }
+
+    /// The application gets a signal with an `id` only once.
+    fn deliver_signal(
+        &mut self,
+        key: CallId,
+        id: Option<SignalId>,
+        body: Bytes,
+        now: Instant,
+    ) -> Result<(), SignalError> {
         let signal = Signal::read(body);
         let has_bindings = self.cx.apps.has_bindings();
         if matches!(signal, Signal::FlowLost(_)) && self.calls.is_hibernated(key) && !has_bindings {
@@ -322,6 +333,10 @@ impl CallsHandler<'_> {
                 SignalError::NoCall
             });
         };
+
+        if id.is_some_and(|id| runner.call.accepted_signals.contains(id)) {
+            return Ok(());
+        }
 
         // A lost connection and new bindings matter to an ended call too, because its BYE may have
         // been lost with the connection.
@@ -386,6 +401,10 @@ impl CallsHandler<'_> {
                 runner.call.signal_rejection = None;
                 runner.deliver_call_event(Event::Signal(body), now);
                 refusal = runner.call.signal_rejection.take();
+                if let (Some(id), None) = (id, &refusal) {
+                    let age_ms = millis(now.since(runner.call.started));
+                    runner.call.accepted_signals.add(id, age_ms);
+                }
                 runner.note_app_change(now);
             }
         }

@@ -2,23 +2,25 @@
 //! leg has.
 //!
 //! The entry's name is Base64. It has the serialised fields of [`Accounting`], then the lost legs
-//! as an optional section, then extension fields.
+//! as an optional section, then extension fields. Those also have the call's [`AcceptedSignals`],
+//! because only a lingering call has all the sections that must precede the state's own fields.
 
 use callring_base::extension::{ExtensionError, Extensions, PostcardError, Suffix, Tag};
 use callring_sip::effect::LegId;
 use data_encoding::BASE64_NOPAD;
 use serde::de::Error as _;
 
-use crate::shard::call_state::Accounting;
+use crate::shard::call_state::{AcceptedSignals, Accounting};
 use crate::shard::common::codec;
 
 const ACCOUNTING_ENTRY: LegId = LegId::NONE;
 const TRANSFERS_TAG: Tag = 1;
 const QUEUED_TAG: Tag = 2;
 const AGENT_LEGS_TAG: Tag = 3;
+const SIGNALS_TAG: Tag = 4;
 
 /// Returns the entry for the list of peers.
-pub(super) fn to_entry(accounting: &Accounting) -> (LegId, String) {
+pub(super) fn to_entry(accounting: &Accounting, signals: &AcceptedSignals) -> (LegId, String) {
     let mut fields = Extensions::default();
     if let Some(transfers) = &accounting.transfers {
         fields.set(TRANSFERS_TAG, transfers);
@@ -28,6 +30,9 @@ pub(super) fn to_entry(accounting: &Accounting) -> (LegId, String) {
     }
     if !accounting.agent_legs.is_empty() {
         fields.set(AGENT_LEGS_TAG, &accounting.agent_legs);
+    }
+    if !signals.is_empty() {
+        fields.set(SIGNALS_TAG, signals);
     }
 
     // Extension fields follow the last section, also if that is an empty list.
@@ -45,7 +50,7 @@ pub(super) fn to_entry(accounting: &Accounting) -> (LegId, String) {
 /// Removes the entry from a list of peers, and decodes it.
 pub(super) fn take_from(
     peers: &mut Vec<(LegId, String)>,
-) -> Result<Option<Accounting>, ExtensionError> {
+) -> Result<Option<(Accounting, AcceptedSignals)>, ExtensionError> {
     let Some((_, text)) = peers.pop_if(|(leg, _)| *leg == ACCOUNTING_ENTRY) else {
         return Ok(None);
     };
@@ -59,7 +64,8 @@ pub(super) fn take_from(
     accounting.transfers = fields.get(TRANSFERS_TAG)?;
     accounting.queued_ms = fields.get(QUEUED_TAG)?;
     accounting.agent_legs = fields.get(AGENT_LEGS_TAG)?.unwrap_or_default();
-    Ok(Some(accounting))
+    let signals = fields.get(SIGNALS_TAG)?.unwrap_or_default();
+    Ok(Some((accounting, signals)))
 }
 
 #[cfg(test)]
@@ -68,11 +74,19 @@ mod tests {
 
     use super::*;
 
+    fn write(accounting: &Accounting) -> (LegId, String) {
+        to_entry(accounting, &AcceptedSignals::default())
+    }
+
+    fn read_entry(entry: (LegId, String)) -> Result<Option<Accounting>, ExtensionError> {
+        Ok(take_from(&mut vec![entry])?.map(|(accounting, _)| accounting))
+    }
+
     #[test]
     fn golden_accounting_is_read_unless_it_is_damaged() {
         let golden = include_bytes!("../../../tests/golden/46a28dd8/accounting.bin");
         let entry = |bytes: &[u8]| (ACCOUNTING_ENTRY, BASE64_NOPAD.encode(bytes));
-        let read = |bytes: &[u8]| take_from(&mut vec![entry(bytes)]);
+        let read = |bytes: &[u8]| read_entry(entry(bytes));
         let mut accounting = Accounting::default();
         accounting.main = Some(LegId::FIRST);
         accounting.answered_ms = Some(1_500);
@@ -84,21 +98,20 @@ mod tests {
             ..CdrLeg::default()
         });
 
-        assert_eq!(to_entry(&accounting), entry(golden));
-        assert_eq!(to_entry(&without_lost_legs), entry(&golden[..original]));
+        assert_eq!(write(&accounting), entry(golden));
+        assert_eq!(write(&without_lost_legs), entry(&golden[..original]));
         assert_eq!(read(golden), Ok(Some(accounting)));
         assert_eq!(read(&golden[..original]), Ok(Some(without_lost_legs)));
         for cut in (0..golden.len()).filter(|cut| *cut != original) {
             assert!(read(&golden[..cut]).is_err(), "{cut} bytes");
         }
-        assert!(take_from(&mut vec![(ACCOUNTING_ENTRY, "not base64".into())]).is_err());
+        assert!(read_entry((ACCOUNTING_ENTRY, "not base64".into())).is_err());
     }
 
     #[test]
     fn transfers_are_read_without_lost_legs() {
         let mut accounting = Accounting::default();
         accounting.transfers = Some(Box::default());
-        let mut peers = vec![to_entry(&accounting)];
-        assert_eq!(take_from(&mut peers), Ok(Some(accounting)));
+        assert_eq!(read_entry(write(&accounting)), Ok(Some(accounting)));
     }
 }

@@ -21,7 +21,9 @@ use serde::{Deserialize, Serialize};
 
 use super::tasks::StoredTasks;
 use super::{accounting, compress};
-use crate::shard::call_state::{ActiveCall, CallSnapshot, SipSnapshot, UnreadableCall};
+use crate::shard::call_state::{
+    AcceptedSignals, ActiveCall, CallSnapshot, SipSnapshot, UnreadableCall,
+};
 
 const FIRST_VERSION: u8 = 1;
 const UNCOMPRESSED_VERSION: u8 = 2;
@@ -78,8 +80,9 @@ impl StateV2 {
             |(id, at): &(TimerId, Instant)| (*id, millis(at.since(origin) + round_up));
 
         let mut peers = call.peers.clone();
-        if !call.accounting.is_derivable(&call.sip) {
-            peers.push(accounting::to_entry(&call.accounting));
+        let signals = &call.accepted_signals;
+        if !call.accounting.is_derivable(&call.sip) || !signals.is_empty() {
+            peers.push(accounting::to_entry(&call.accounting, signals));
         }
 
         Self {
@@ -117,6 +120,7 @@ impl StateV2 {
             user: None,
             lingering: None,
             accounting: None,
+            accepted_signals: AcceptedSignals::default(),
         }
     }
 }
@@ -232,7 +236,10 @@ pub(crate) fn may_contain(state: &[u8], text: &str) -> bool {
 fn read_uncompressed(body: &[u8]) -> Result<CallSnapshot, ExtensionError> {
     let (state, mut suffix) = Suffix::split::<StateV2>(body)?;
     let mut snapshot = state.into_snapshot();
-    snapshot.accounting = accounting::take_from(&mut snapshot.peers)?;
+    if let Some((accounting, signals)) = accounting::take_from(&mut snapshot.peers)? {
+        snapshot.accounting = Some(accounting);
+        snapshot.accepted_signals = signals;
+    }
 
     snapshot.pending_invites = suffix.section()?.unwrap_or_default();
     let user = suffix.section::<(LegId, String)>()?;

@@ -184,8 +184,7 @@ impl World {
     /// Sends a signal to the call `key` via `node`.
     pub fn signal_call(&mut self, node: usize, key: CallId, body: &str) {
         let body = Bytes::from(body.to_owned());
-        let request = ControlRequest::Signal { key, body };
-        self.input(node, Input::Control { id: 7, request });
+        self.ask(node, ControlRequest::Signal { key, body });
     }
 }
 

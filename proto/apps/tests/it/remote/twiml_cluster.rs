@@ -15,7 +15,7 @@ use callring_proto::app::inactivity::{Inactivity, InactivityStep, MediaEndpoint}
 use callring_proto::app::{Message, Method, PeerRules, TaskRun};
 use callring_proto::base::ids::CallId;
 use callring_proto::base::time::Instant;
-use callring_proto::io::{ControlRequest, ControlResponse, Input};
+use callring_proto::io::{ControlRequest, ControlResponse};
 use callring_testkit::{
     ANSWER, AudioPath, CALLEE, CALLER, MediaAddress, MediaEngines, OFFER, World, request, response,
 };
@@ -194,9 +194,7 @@ impl TwimlCluster {
             let id = self.sequence.to_string();
             let signal = json!({"app": "menu", "signal_id": id, "body": update.to_signal()});
             let body = signal.to_string().into();
-            let request = ControlRequest::Signal { key, body };
-            let id = self.sequence.into();
-            self.world.input(node, Input::Control { id, request });
+            self.world.ask(node, ControlRequest::Signal { key, body });
         }
 
         self.until("the updates have their responses", |this| {
