@@ -160,7 +160,8 @@ async def takeover(site):
     (cdr,) = await until("the call has a CDR", cdrs)
     assert [leg["sent"]["packets"] > 0 for leg in cdr["quality"]] == [True, True], cdr
     await says(other, taken + ".*ended by caller.*audio +callee", "why", "--since", "5m")
-    assert get(other, "/v1/history")["unreachable"] == [f"{owner.name} (down)"]
+    down = [f"{owner.name} (down)"]
+    await until("the search names it", lambda: get(other, "/v1/history")["unreachable"] == down)
 
     run(f"ip link set {owner.name} up")
     owner.start()
