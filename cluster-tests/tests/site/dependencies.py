@@ -60,8 +60,9 @@ class NameServer(asyncio.DatagramProtocol):
 
     async def respond(self, query, source):
         question = query[12 : query.index(b"\0", 12) + 5]
-        has_failed = await refuses("dns")
-        has_answer = question[-4:-2] == b"\0\1" and not has_failed
+        is_ipv4 = question[-4:-2] == b"\0\1"
+        has_failed = await refuses("dns") or (is_ipv4 and has_fault("dns", "refusing-ipv4"))
+        has_answer = is_ipv4 and not has_failed
         header = query[:2] + bytes([0x81, 0x82 if has_failed else 0x80, 0, 1, 0, has_answer])
         answer = b"\xc0\x0c\0\1\0\1\0\0\1\x2c\0\4" + socket.inet_aton(HERE)
         self.transport.sendto(header + bytes(4) + question + answer * has_answer, source)
@@ -247,7 +248,9 @@ async def dependency_fails(dependency, site):
         servers.busy.add(dependency)
         assert await has_recovered() and not servers.busy
 
-    for fault in "refusing", "hanging", "slow":
+    # A recursive resolver may still know that a name has no IPv6 address.
+    own_faults = ["refusing-ipv4"] if dependency == "dns" else []
+    for fault in *own_faults, "refusing", "hanging", "slow":
         print(f"the {dependency} is {fault}")
         switch = Path(f"{dependency}.{fault}")
         switch.touch()

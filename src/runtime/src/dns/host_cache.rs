@@ -12,7 +12,7 @@ use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
 use callring_proto::base::limits::{DNS_CACHE_ENTRIES_MAX, DNS_STALE_MAX};
-use dns_lookup::{AddrInfoHints, LookupErrorKind, SockType, getaddrinfo};
+use dns_lookup::{AddrFamily, AddrInfoHints, LookupErrorKind, SockType, getaddrinfo};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -128,9 +128,23 @@ enum LookupError {
 type LookupResult = Result<Vec<SocketAddr>, LookupError>;
 type Resolver = Box<dyn Fn(&str) -> LookupResult + Send + Sync>;
 
+/// glibc also reports a name as unknown if the query for one family fails, and the other family has
+/// no address. That result is therefore confirmed for each family alone.
 fn ask_system(host: &str) -> LookupResult {
+    let mut result = ask_for_family(host, None);
+    for family in [AddrFamily::Inet, AddrFamily::Inet6] {
+        if matches!(result, Err(LookupError::Unknown(_))) {
+            result = ask_for_family(host, Some(family));
+        }
+    }
+    result
+}
+
+/// `None` asks for the addresses of all families.
+fn ask_for_family(host: &str, family: Option<AddrFamily>) -> LookupResult {
     let hints = AddrInfoHints {
         socktype: SockType::Stream.into(),
+        address: family.map_or(0, Into::into),
         ..AddrInfoHints::default()
     };
 
