@@ -87,8 +87,10 @@ def seconds_of(samples, hz, threshold=0.1):
     """Returns the duration of the frames in which this tone has more than that share of the energy.
 
     Silence is removed first. On a busy machine a sender falls behind its timestamps, and the
-    recording then has gaps between its packets. Those would count as part of the tone."""
-    sound = [sample for sample in samples if sample]
+    recording then has gaps of whole milliseconds between its packets, which would lengthen the
+    tone. A single zero stays, because two tones can cancel each other there."""
+    milliseconds = (samples[at : at + 8] for at in range(0, len(samples), 8))
+    sound = [sample for part in milliseconds if any(part) for sample in part]
     frames = range(0, len(sound) - 159, 160)
     return sum(share(sound[at : at + 160], hz) > threshold for at in frames) / 50
 
