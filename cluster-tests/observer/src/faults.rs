@@ -13,6 +13,9 @@ pub const MERGE_TIME: Duration = Duration::from_secs(10);
 pub(crate) const RECONNECT_TIME: Duration = Duration::from_secs(2);
 /// The time after which the status must report a fault.
 pub const DETECTION_TIME: Duration = Duration::from_secs(20);
+/// A request can be overtaken for this long on its way through another node. Then it is
+/// retransmitted.
+pub(crate) const FABRIC_DELAY: Duration = Duration::from_millis(500);
 /// The default number of copies of a call.
 const COPIES: usize = 3;
 

@@ -8,6 +8,7 @@ use callring_sip::Method;
 use super::judge::{Failure, Judge};
 use crate::call::{Call, Dialog, EndCause};
 use crate::exemption::Exemption;
+use crate::faults::FABRIC_DELAY;
 use crate::leg::{TRANSACTION_TIMEOUT, Transaction};
 use crate::report::Check;
 
@@ -15,8 +16,6 @@ use crate::report::Check;
 const TOLERATED_REJECTIONS: usize = 2;
 /// Requests that leave together can be reordered by this much on their way to an edge.
 const FABRIC_JITTER: Duration = Duration::from_millis(10);
-/// During a fault, a request can be overtaken for this long. Then it is retransmitted.
-const FABRIC_DELAY: Duration = Duration::from_millis(500);
 
 pub(super) fn check(judge: &mut Judge<'_>, call: &Call<'_>) {
     if call.answered().is_some() {

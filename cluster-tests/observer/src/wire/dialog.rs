@@ -6,7 +6,8 @@ use callring_sip::Method;
 
 use super::Finding;
 use super::trace::Sender::{self, Cluster, Endpoint};
-use super::trace::Trace;
+use super::trace::{Entry, Trace};
+use crate::faults::FABRIC_DELAY;
 use crate::report::Check;
 
 pub(super) fn check(trace: &Trace, findings: &mut Vec<Finding>) {
@@ -133,7 +134,7 @@ fn check_acks(trace: &Trace, sender: Sender, findings: &mut Vec<Finding>) {
 
 /// Checks that the cluster sends no new request in a dialog in which a BYE has been answered.
 fn check_termination(trace: &Trace, findings: &mut Vec<Finding>) {
-    let mut ended_dialogs = HashSet::new();
+    let mut ends = HashMap::new();
     let mut transactions = HashSet::new();
     for entry in &trace.entries {
         let method = entry.message.method();
@@ -146,13 +147,14 @@ fn check_termination(trace: &Trace, findings: &mut Vec<Finding>) {
                 Endpoint => status >= 200 && !matches!(status, 401 | 407),
             };
             if *method == Method::Bye && is_final {
-                ended_dialogs.insert(dialog);
+                ends.entry(dialog).or_insert(entry);
             }
             continue;
         }
 
         let is_new = entry.sender == Cluster && transactions.insert(entry.transaction());
-        if !is_new || !ended_dialogs.contains(&dialog) {
+        let follows = |end: &&Entry| !may_be_overtaken(trace, entry, end);
+        if !is_new || !ends.get(&dialog).is_some_and(follows) {
             continue;
         }
         let check = match method {
@@ -162,6 +164,16 @@ fn check_termination(trace: &Trace, findings: &mut Vec<Finding>) {
         };
         findings.push(entry.finding(check, "follows a BYE that was answered"));
     }
+}
+
+/// Whether the owner may have sent `request` before the cluster's `response`, although it has
+/// arrived later. A request leaves through the node that the endpoint last sent to (`SIP.md` S6),
+/// and the owner cannot recall it while that node is slow.
+fn may_be_overtaken(trace: &Trace, request: &Entry, response: &Entry) -> bool {
+    !trace.has_send_order
+        && response.sender == Cluster
+        && request.source() != response.source()
+        && request.at <= response.at + FABRIC_DELAY
 }
 
 /// Reports the cluster's requests if the endpoint has sent none with this Call-ID.

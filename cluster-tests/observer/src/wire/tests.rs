@@ -148,14 +148,18 @@ fn record(observer: &mut Observer, mut now: Duration, lines: &[Line]) -> Duratio
             Sent => Tap::EndpointSent,
             Received => Tap::EndpointReceived(None),
         };
-        let path = Path {
-            endpoint: line.local.parse().unwrap(),
-            node: line.remote.parse().unwrap(),
-        };
-        observer.record_datagram(now, tap, path, Bytes::from(line.text.clone()));
+        record_line(observer, now, tap, line);
         now += Duration::from_millis(1);
     }
     now
+}
+
+fn record_line(observer: &mut Observer, now: Duration, tap: Tap, line: &Line) {
+    let path = Path {
+        endpoint: line.local.parse().unwrap(),
+        node: line.remote.parse().unwrap(),
+    };
+    observer.record_datagram(now, tap, path, Bytes::from(line.text.clone()));
 }
 
 /// Corrupts the valid call and asserts that only `rule` is broken.
@@ -342,6 +346,36 @@ fn a_second_bye_is_found_only_after_a_response() {
 fn a_request_in_a_terminated_dialog_is_found() {
     let info = request(Received, N2, "12 INFO", "late");
     check(Check::RequestAfterEnd, |lines| lines.push(info));
+}
+
+#[test]
+fn only_a_request_from_another_node_may_arrive_just_after_the_response_to_a_bye() {
+    let is_found = |tap: fn(usize) -> Tap, node, delay_ms| {
+        let mut observer = observer(None);
+        let mut now = Duration::ZERO;
+        let late = request(Received, node, "12 UPDATE", "late");
+        for (line, pause_ms) in good()
+            .iter()
+            .map(|line| (line, 1))
+            .chain([(&late, delay_ms)])
+        {
+            now += Duration::from_millis(pause_ms);
+            let tap = match line.direction {
+                Sent => Tap::EndpointSent,
+                Received => tap(usize::from(line.remote == N2)),
+            };
+            record_line(&mut observer, now, tap, line);
+        }
+        let counts = observer.finish(now, &[]).counts();
+        counts.contains_key(&Check::RequestAfterEnd)
+    };
+    let arrival = |_| Tap::EndpointReceived(None);
+
+    assert!(!is_found(arrival, N1, 30));
+    assert!(is_found(arrival, N1, 501));
+    // N2 has sent the response.
+    assert!(is_found(arrival, N2, 30));
+    assert!(is_found(Tap::NodeSent, N1, 30));
 }
 
 #[test]
