@@ -6,7 +6,7 @@
 
 mod stats;
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -95,6 +95,8 @@ struct LoadState {
     placed: Vec<PlacedCall>,
     /// The calls that the generator has yet to end, oldest first.
     to_end: VecDeque<PlacedCall>,
+    /// The latest INFO that the generator has sent in each call.
+    last_infos: HashMap<(usize, CallNo), TransactionNo>,
     /// The round-robin position in `targets`. It also selects the call of each INFO.
     cursor: usize,
 }
@@ -119,6 +121,7 @@ impl CallLoad {
                 targets: Vec::new(),
                 placed: Vec::new(),
                 to_end: VecDeque::new(),
+                last_infos: HashMap::new(),
                 cursor: 0,
             }),
             stop: AtomicBool::new(false),
@@ -310,7 +313,9 @@ impl Shared {
         state.to_end.push_back(placed);
     }
 
-    /// Sends an INFO in a pseudo-randomly chosen call, if that call is established.
+    /// Sends an INFO in a pseudo-randomly chosen call, if that call is established and has no INFO
+    /// under way. One that overtook another through a faster node would make that fail with 500
+    /// (RFC 3261 12.2.2).
     fn send_info(&self, state: &mut LoadState) {
         let Some(target) = state.next_target() else {
             return;
@@ -320,9 +325,15 @@ impl Shared {
         let Some(pick) = state.cursor.wrapping_mul(7_919).checked_rem(count) else {
             return;
         };
-        let call = state.to_end[pick];
-        if self.phones[call.phone].look(|agent| is_established(agent.call(call.call).state)) {
-            let _ = self.phones[call.phone].request(call.call, Method::Info, target);
+        let PlacedCall { phone, call, .. } = state.to_end[pick];
+        let last = state.last_infos.get(&(phone, call));
+        let is_ready = self.phones[phone].look(|agent| {
+            is_established(agent.call(call).state)
+                && last.is_none_or(|last| agent.exchange(*last).outcome.is_some())
+        });
+        if is_ready {
+            let info = self.phones[phone].request(call, Method::Info, target);
+            state.last_infos.insert((phone, call), info);
         }
     }
 
