@@ -21,7 +21,7 @@ use crate::shard::common::QueuedCdr;
 
 impl CallRunner<'_> {
     /// Returns the call's age in milliseconds.
-    pub(super) fn age_ms(&self, now: Instant) -> u32 {
+    pub(crate) fn age_ms(&self, now: Instant) -> u32 {
         millis(now.since(self.call.started))
     }
 

@@ -3,8 +3,6 @@
 //! A member relays a signal again if the owner is slow or has failed, although the first copy may
 //! have arrived. The list is part of the record, so a successor recognises the second copy too.
 
-use std::hash::Hasher as _;
-
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
@@ -27,9 +25,8 @@ impl SignalId {
             shard,
             request_id,
         } = requester;
-        let mut hash = SipHasher13::new();
-        hash.write(&codec::encode(&(member, shard, request_id)));
-        Self(hash.finish().to_be_bytes())
+        let bytes = codec::encode(&(member, shard, request_id));
+        Self(SipHasher13::new().hash(&bytes).to_be_bytes())
     }
 }
 

@@ -15,7 +15,7 @@ use callring_base::ids::CallId;
 use callring_base::limits::HELD_OUTPUTS_PER_CALL_MAX;
 use callring_base::reason::{EndedBy, Reason};
 use callring_base::task::{TaskOutcome, TaskRun};
-use callring_base::time::{Instant, millis};
+use callring_base::time::Instant;
 use callring_sip::call::ResponseDisposition;
 use callring_sip::dialog::{DialogState, has_sdp};
 use callring_sip::effect::LegId;
@@ -402,7 +402,7 @@ impl CallsHandler<'_> {
                 runner.deliver_call_event(Event::Signal(body), now);
                 refusal = runner.call.signal_rejection.take();
                 if let (Some(id), None) = (id, &refusal) {
-                    let age_ms = millis(now.since(runner.call.started));
+                    let age_ms = runner.age_ms(now);
                     runner.call.accepted_signals.add(id, age_ms);
                 }
                 runner.note_app_change(now);
