@@ -20,7 +20,7 @@ from conferences import (
 )
 from hosts import HERE, run, spooled, until
 from leg_audio import CARD, Centre, Obedient, room, seconds_of, speak
-from streams import SPEECH
+from streams import SPEECH, Bot
 from studio import hum
 
 
@@ -143,6 +143,36 @@ async def bot_and_room(site):
         assert all(seconds > 0.8 for seconds in found.values()), (name, found)
     await restart(site, host)
     await is_cleaned_up(centre, 2)
+
+
+async def changes(site):
+    """A recording loses nothing while a distant engine connects the call elsewhere."""
+    centre = await Centre().open(site, delay_s=0.01)
+    bot, listener = centre.bot, await Bot(8766, "").start()
+    desk = await centre.studio.phone((HERE, 5070), hz=AGENT, events=97)
+    caller = await centre.call(CALLER, {"record": {"scope": "leg", "channels": 2}})
+    do = partial(centre.do, f"u{CALLER}")
+    await until("the call is recorded", partial(has_on_disk, hum(0, CALLER)))
+
+    caller.hz, before = EXPERT, caller.sent
+    await do({"stream": {"url": bot.url}})
+    await bot.receives("media")
+    await do({"dial": {"to": f"sip:desk@{HERE}:5070", "join": "caller"}})
+    agent = await desk.call_for("desk")
+    await receives(agent, EXPERT)
+    await do({"stream": {"url": listener.url, "name": "transcript", "listen": "both"}})
+    await listener.receives("media")
+    await do({"stop": {"what": "stream", "name": "transcript"}})
+    await listener.receives("stop")
+    await receives(agent, EXPERT)
+    caller.hz, sent = CALLER, caller.sent - before
+    await receives(agent, CALLER)
+    await caller.end()
+
+    ((_, samples),) = await centre.uploads(1)
+    found = seconds_of(samples[::2], EXPERT)
+    assert found >= sent / 50 - 0.06, (found, sent / 50)
+    await is_cleaned_up(centre, 1)
 
 
 async def has_moved(site, host):
@@ -298,6 +328,7 @@ async def replaced_hosts(site):
 SCENES = {
     "recording-bridge": bridge,
     "recording-bot-and-room": bot_and_room,
+    "recording-changes": changes,
     "recording-privacy": privacy,
     "recording-replaced-hosts": replaced_hosts,
     "recording-late-upload": late_upload,

@@ -20,6 +20,7 @@ from pathlib import Path
 from agent import Agent, Call, beside
 from hosts import HERE, LAST_RELEASE, PASSWORD, VIRTUAL, secret, spawn, until, written
 from phones import TESTS, Baresip, Chromium
+from slow_relay import relay_slowly
 
 TOP = TESTS.parent.parent
 # Packets in a row that count as hearing a note.
@@ -110,7 +111,7 @@ class Studio:
     def __init__(self, site):
         self.site, self.ports = site, iter(range(6000, 9000))
 
-    async def open(self, app, sounds, dead_ms=30_000, sweep_s=3600, named=False, users=("alice", "bob")):
+    async def open(self, app, sounds, dead_ms=30_000, sweep_s=3600, named=False, users=("alice", "bob"), delay_s=0):
         """A closed port shows a death at once; by default silence is only a busy machine."""
         site = self.site
         os.mkdir("sounds")
@@ -127,7 +128,10 @@ class Studio:
             for number, one in enumerate(self.engines):
                 one.publish(f"rtp{number}.example.com")
         for one in self.engines:
-            site.tables += f'[[media]]\nng = "{one.name}:2223"\nng_tcp = "{one.name}:2224"\n'
+            port = 2225 if delay_s else 2223
+            if delay_s:
+                relay_slowly((one.host, port), (one.host, 2223), delay_s)
+            site.tables += f'[[media]]\nng = "{one.name}:{port}"\nng_tcp = "{one.name}:2224"\n'
             site.tables += f"dead_ms = {dead_ms}\nsweep_s = {sweep_s}\n"
         if is_upgrade:
             os.symlink(one.dir, "mount")

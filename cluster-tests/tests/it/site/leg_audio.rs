@@ -10,6 +10,7 @@ scenarios! {
     "audio-voicemail" => recorded_caller_keeps_getting_rtp,
     "recording-bridge" => recorded_bridge_is_one_file_after_node_and_engine_failures,
     "recording-bot-and-room" => recordings_of_a_bot_and_a_room_survive_an_unplugged_host,
+    "recording-changes" => recording_loses_nothing_while_the_call_is_connected_elsewhere,
     "recording-privacy" => paused_and_secret_audio_is_never_spooled,
     "recording-replaced-hosts" => recording_survives_the_replacement_of_every_host,
     "recording-late-upload" => upload_waits_for_the_only_copy_and_for_retry_after,

@@ -12,7 +12,8 @@
 //! stream to the line's stream at the member that mixes the room. The two streams may be at
 //! different members, which then need no RTP between them.
 //!
-//! A hop is never modified. [`Hops::update`] deletes it and creates another if its plan changes.
+//! A hop is never modified. If its plan changes, [`Hops::update`] creates another and *retires* it.
+//! It carries the audio until the inner ends send to the new one, and the step deletes it last.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -108,7 +109,7 @@ pub(crate) struct HopAddresses {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HopUpdate {
     Unchanged,
-    /// A hop was created or deleted, so the inner ends of its lines must send elsewhere.
+    /// A hop was created or retired, so the inner ends of its lines must send elsewhere.
     Changed,
 }
 
@@ -223,6 +224,9 @@ pub(crate) struct Hops {
     /// It has only the lines that do not use [`DEFAULT_PAYLOAD_TYPE`].
     payload_types: BTreeMap<LineId, u8>,
     hops: Vec<Hop>,
+    /// The hops that the current step has yet to delete.
+    #[serde(skip)]
+    retired: Vec<Hop>,
 }
 
 impl Hops {
@@ -261,27 +265,6 @@ impl Hops {
         })
     }
 
-    fn of_lines(&self, lines: [LineId; 2]) -> impl Iterator<Item = &Hop> {
-        self.hops.iter().filter(move |hop| hop.involves(lines))
-    }
-
-    fn is_current(&self, lines: [LineId; 2], wanted: Option<&HopPlan>) -> bool {
-        self.of_lines(lines).map(|hop| &hop.plan).eq(wanted)
-    }
-
-    /// Returns the tags of the sides that [`Self::update`] would delete.
-    pub(super) fn outdated_sides(
-        &self,
-        lines: [LineId; 2],
-        wanted: Option<&HopPlan>,
-    ) -> Vec<String> {
-        if self.is_current(lines, wanted) {
-            return Vec::new();
-        }
-        let hops = self.of_lines(lines);
-        hops.flat_map(|hop| [hop.tag(0), hop.tag(1)]).collect()
-    }
-
     /// Returns whether another owner of the call, as during a partition, has replaced the hop of
     /// this line or seat. The engine then lacks the hop's tag, or sends from it to another address.
     pub(crate) async fn is_replaced(
@@ -308,7 +291,7 @@ impl Hops {
         })
     }
 
-    /// Makes `wanted` the only hop of these lines. With `None`, it deletes their hops.
+    /// Makes `wanted` the only hop of these lines, and retires their others.
     pub(crate) async fn update(
         &mut self,
         session: &mut EngineSession<'_>,
@@ -316,16 +299,16 @@ impl Hops {
         lines: [LineId; 2],
         wanted: Option<HopPlan>,
     ) -> Result<HopUpdate, MediaError> {
-        if self.is_current(lines, wanted.as_ref()) {
+        let current = self.hops.iter().filter(|hop| hop.involves(lines));
+        if current.map(|hop| &hop.plan).eq(&wanted) {
             return Ok(HopUpdate::Unchanged);
         }
 
-        while let Some(at) = self.hops.iter().position(|hop| hop.involves(lines)) {
-            match self.hops.remove(at).delete(session).await {
-                // A previous owner may have deleted it under other cookies.
-                Ok(()) | Err(MediaError::Refused(_)) => {}
-                Err(error) => return Err(error),
-            }
+        self.retire(lines);
+        if self.has_retired() {
+            // A member of release 0.1.2 deletes a hop first. If it runs this step too, the engine
+            // must not take the commands of one member for those of the other.
+            session.vary_cookies("next");
         }
 
         if let Some(plan) = wanted {
@@ -338,5 +321,35 @@ impl Hops {
             self.hops.push(hop);
         }
         Ok(HopUpdate::Changed)
+    }
+
+    /// Retires the hops of these lines.
+    pub(super) fn retire(&mut self, lines: [LineId; 2]) {
+        let outdated = self.hops.extract_if(.., |hop| hop.involves(lines));
+        self.retired.extend(outdated);
+    }
+
+    pub(crate) const fn has_retired(&self) -> bool {
+        !self.retired.is_empty()
+    }
+
+    /// Returns the tags of the sides of the retired hops.
+    pub(super) fn retired_sides(&self) -> Vec<String> {
+        let hops = self.retired.iter();
+        hops.flat_map(|hop| [hop.tag(0), hop.tag(1)]).collect()
+    }
+
+    pub(super) async fn delete_retired(
+        &mut self,
+        session: &mut EngineSession<'_>,
+    ) -> Result<(), MediaError> {
+        for hop in std::mem::take(&mut self.retired) {
+            match hop.delete(session).await {
+                // A previous owner may have deleted it under other cookies.
+                Ok(()) | Err(MediaError::Refused(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
     }
 }

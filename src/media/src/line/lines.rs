@@ -15,7 +15,7 @@ use callring_apps::media_commands::{LineId, MediaProfile};
 use serde_json::{Value, json};
 
 use super::dtmf_sender::{DigitStream, DtmfSender};
-use super::hop::{DEFAULT_PAYLOAD_TYPE, HopPlan, HopUpdate};
+use super::hop::{DEFAULT_PAYLOAD_TYPE, HopUpdate};
 use super::line_table::{AttachedStream, DigitSource, LineState, LineTable, OpenFilters};
 use super::prompt_copy::{self, PromptCopy};
 use super::recorder_taps::{self, TapPlan};
@@ -47,6 +47,15 @@ pub(crate) fn inner_tag(line: LineId) -> String {
 /// end as well.
 fn uses_default_payload_type(sdp: &EndpointSdp) -> bool {
     sdp.payload_types.contains(&DEFAULT_PAYLOAD_TYPE)
+}
+
+/// A recorder's tap that the engine refuses does not fail the step. It is left to
+/// [`Lines::set_tap_plan`], which fails only the recording.
+fn ignore_refused_tap(result: Result<(), MediaError>) -> Result<(), MediaError> {
+    match result {
+        Err(MediaError::Refused(_)) => Ok(()),
+        result => result,
+    }
 }
 
 /// Operates on a call's lines during one step.
@@ -112,7 +121,7 @@ impl Lines<'_> {
                 && self.table.tap_plan.includes(line)
                 && self.table.hops.is_replaced(&self.session, line).await?
             {
-                self.set_hop([line; 2], None).await?;
+                self.delete_hops([line; 2]).await?;
                 self.update_hop_and_connect(line).await?;
                 self.line_mut(line)?.open_filters = state.open_filters.inverted();
                 continue;
@@ -317,37 +326,30 @@ impl Lines<'_> {
         Ok(offered)
     }
 
-    /// Creates, replaces or deletes the line's hop, as the table requires.
+    /// Creates, replaces or retires the line's hop, as the table requires. A new hop gets the
+    /// recorders' taps before any inner end sends to it.
     async fn update_hop(&mut self, line: LineId) -> Result<HopUpdate, MediaError> {
         let lines = [line, self.line_mut(line)?.partner.unwrap_or(line)];
-        self.set_hop(lines, self.table.wanted_hop(line)).await
-    }
-
-    /// Makes `wanted` the only hop of these lines. With `None`, it deletes their hops.
-    async fn set_hop(
-        &mut self,
-        lines: [LineId; 2],
-        wanted: Option<HopPlan>,
-    ) -> Result<HopUpdate, MediaError> {
-        let outdated = self.table.hops.outdated_sides(lines, wanted.as_ref());
-        recorder_taps::detach(&mut self.session, self.table, &outdated).await?;
-
-        let law = self.table.law();
+        let (law, wanted) = (self.table.law(), self.table.wanted_hop(line));
         let hops = &mut self.table.hops;
         let update = hops.update(&mut self.session, law, lines, wanted).await?;
         if update == HopUpdate::Changed {
-            self.update_recorder_taps().await?;
+            ignore_refused_tap(recorder_taps::add_missing(&mut self.session, self.table).await)?;
         }
         Ok(update)
     }
 
-    /// Gives the recorders a tap of each recorded tag. A tap that the engine refuses does not fail
-    /// the step. It is left to [`Self::set_tap_plan`], which fails only the recording.
-    async fn update_recorder_taps(&mut self) -> Result<(), MediaError> {
-        match recorder_taps::update(&mut self.session, self.table).await {
-            Err(MediaError::Refused(_)) => Ok(()),
-            result => result,
-        }
+    /// Deletes the hops that have been replaced, with the recorders' taps of them.
+    pub(crate) async fn delete_retired_hops(&mut self) -> Result<(), MediaError> {
+        let sides = self.table.hops.retired_sides();
+        recorder_taps::detach(&mut self.session, self.table, &sides).await?;
+        self.table.hops.delete_retired(&mut self.session).await
+    }
+
+    /// Deletes the hops of these lines.
+    async fn delete_hops(&mut self, lines: [LineId; 2]) -> Result<(), MediaError> {
+        self.table.hops.retire(lines);
+        self.delete_retired_hops().await
     }
 
     /// Makes the engine send the audio of these recordings to their recorders. A hop that is no
@@ -449,7 +451,7 @@ impl Lines<'_> {
         if let Some(plan) = bot_hop {
             let wanted = self.table.wanted_bot_hop(self.table.attachment(id).line);
             if wanted.is_none_or(|wanted| wanted.lines != plan.lines) {
-                self.set_hop(plan.lines, None).await?;
+                self.delete_hops(plan.lines).await?;
             }
         }
 
@@ -465,7 +467,10 @@ impl Lines<'_> {
     /// Connects the line to its current streams.
     async fn connect_streams(&mut self, line: LineId) -> Result<(), MediaError> {
         if let Some(plan) = self.table.wanted_bot_hop(line) {
-            self.set_hop(plan.lines, Some(plan)).await?;
+            let (law, lines) = (self.table.law(), plan.lines);
+            let hops = &mut self.table.hops;
+            hops.update(&mut self.session, law, lines, Some(plan))
+                .await?;
         }
         self.update_hop_and_connect(line).await.map(drop)
     }
@@ -771,7 +776,7 @@ impl Lines<'_> {
 
         copy.is_playing = is_copied;
         self.table.prompt_copies.insert(line, copy);
-        self.update_recorder_taps().await
+        ignore_refused_tap(recorder_taps::update(&mut self.session, self.table).await)
     }
 
     /// Deletes the line from the engine, with its hops and its copy of prompts.
@@ -779,13 +784,13 @@ impl Lines<'_> {
         // The line's streams are only detached here. One with an ID of its own outlasts the line,
         // and continues on the next line of the same party.
         if let Some(plan) = self.table.wanted_bot_hop(line) {
-            self.set_hop(plan.lines, None).await?;
+            self.delete_hops(plan.lines).await?;
         }
         for (id, _) in Vec::from_iter(self.table.streams_of(line)) {
             self.table.set_stream(id, None);
         }
 
-        self.set_hop([line; 2], None).await?;
+        self.delete_hops([line; 2]).await?;
         if self.table.prompt_copies.remove(&line).is_some() {
             let copy = [prompt_copy::tag(line)];
             recorder_taps::detach(&mut self.session, self.table, &copy).await?;

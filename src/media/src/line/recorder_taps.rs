@@ -198,9 +198,16 @@ pub(super) async fn update(
         !targets.contains(&tap.target) || !tags.any(|tag| *tag == tap.source_tag)
     };
     delete(session, table, is_unwanted).await?;
+    add_missing(session, table).await
+}
 
-    for recorded in &wanted {
-        for &target in &targets {
+/// Creates the taps of the table's plan that the engine lacks.
+pub(super) async fn add_missing(
+    session: &mut EngineSession<'_>,
+    table: &mut LineTable,
+) -> Result<(), MediaError> {
+    for recorded in wanted_tags(table) {
+        for target in table.tap_plan.targets.clone() {
             if find(table, &recorded.tag, target).is_some() {
                 continue;
             }

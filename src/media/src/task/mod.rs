@@ -195,6 +195,17 @@ impl MediaRunner {
         memo.streams = stored_streams;
         memo.recorders = step.recorders.finish(&memo.table).await;
 
+        // This comes last, because streams and recorders need their new sources without delay.
+        if let Some(engine) = memo.engine.and_then(|id| self.engines.by_id(id))
+            && memo.table.hops.has_retired()
+        {
+            let mut session = EngineSession::new(engine, &run, request.number);
+            session.vary_cookies("retired");
+            let table = &mut memo.table;
+            // It fails only if the engine has lost the call, which the call is signalled anyway.
+            let _ = Lines { session, table }.delete_retired_hops().await;
+        }
+
         let memo = memo.encode();
         Ok(MediaResponse { memo, result }.encode(report))
     }
