@@ -16,8 +16,15 @@ const CALLS: u32 = 2_000;
 /// The ring time, which ensures that some calls are in setup when the node is killed.
 const RING_MS: u64 = 100;
 
-#[test]
-fn no_answered_call_is_lost_when_node_dies_under_load() {
+/// Beside other tests, a BYE can take longer than the 500 ms after which it is retransmitted.
+mod alone {
+    #[test]
+    fn no_answered_call_is_lost_when_node_dies_under_load() {
+        super::kill_under_load();
+    }
+}
+
+fn kill_under_load() {
     // SIPp sets up 200 calls per second through one of five nodes, which is killed at 2,000 calls.
     // Then, long before it can be declared down, a BYE for every answered call goes to another
     // node, from SIPp's address and at the same rate.
