@@ -354,9 +354,20 @@ impl RecordingBuffer {
         self.take_until(end.max(self.first_slot), self.first_complete_slot)
     }
 
-    /// Removes all frames, and returns them in their stored form. None of them is complete.
+    /// Removes all frames at the recording's end, and returns them in their stored form. They are
+    /// complete, because a change to another member's copy would be audible and gain nothing.
     pub fn take_all(&mut self) -> Vec<u8> {
-        self.take_until(self.first_slot + self.frames.len() as u64, u64::MAX)
+        self.take_until(self.end_slot(), self.first_complete_slot)
+    }
+
+    /// Like [`Self::take_all`], if this member stops before the recording's end. None of the frames
+    /// is complete.
+    pub fn take_unfinished(&mut self) -> Vec<u8> {
+        self.take_until(self.end_slot(), u64::MAX)
+    }
+
+    fn end_slot(&self) -> u64 {
+        self.first_slot + self.frames.len() as u64
     }
 
     fn take_until(&mut self, end: u64, first_complete_slot: u64) -> Vec<u8> {
@@ -474,7 +485,7 @@ mod tests {
         let copies = [
             record(0).take_complete(4_000),
             record(2_000).take_complete(4_000),
-            record(0).take_all(),
+            record(0).take_unfinished(),
         ];
         let [whole, starting, stopping] =
             [0, 1, 2].map(|index| StoredFrame(copies[index].last_chunk().unwrap()));
@@ -482,6 +493,19 @@ mod tests {
             assert!(whole.is_better_than(partial) && !partial.is_better_than(whole));
             assert!(partial.is_better_than(StoredFrame(&[0; StoredFrame::BYTES])));
         }
+    }
+
+    #[test]
+    fn end_of_a_recording_stays_with_one_copy() {
+        let record = || {
+            let mut buffer = RecordingBuffer::new(0, &[]);
+            add(&mut buffer, SourceKind::Inbound, 0, 2_000..2_020);
+            buffer
+        };
+        let copies = [record().take_complete(4_000), record().take_all()];
+        let [written_earlier, written_at_end] =
+            [0, 1].map(|index| StoredFrame(copies[index].last_chunk().unwrap()));
+        assert!(!written_earlier.is_better_than(written_at_end));
     }
 
     #[test]

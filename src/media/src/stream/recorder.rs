@@ -210,14 +210,20 @@ impl Recorder {
         Ok(())
     }
 
-    /// Writes the rest of the recordings that have ended, and removes them.
-    fn finish(&mut self, spool: &Spool, has_ended: impl Fn(u32) -> bool) -> Result<(), String> {
+    /// Removes the recordings that are not `wanted`, and writes what `take_rest` returns of each.
+    fn finish(
+        &mut self,
+        spool: &Spool,
+        wanted: &[u32],
+        take_rest: fn(&mut RecordingBuffer) -> Vec<u8>,
+    ) -> Result<(), String> {
         let ended = self
             .recordings
-            .extract_if(.., |ours| has_ended(ours.number));
+            .extract_if(.., |ours| !wanted.contains(&ours.number));
         for mut recording in Vec::from_iter(ended) {
             let slot = recording.buffer.first_slot();
-            self.write(spool, recording.number, slot, recording.buffer.take_all())?;
+            let frames = take_rest(&mut recording.buffer);
+            self.write(spool, recording.number, slot, frames)?;
         }
         Ok(())
     }
@@ -232,7 +238,7 @@ impl Recorder {
         self.search_at = update.is_alone.then_some(search_at);
 
         let numbers = Vec::from_iter(update.recordings.iter().map(|(wanted, _)| wanted.number));
-        self.finish(spool, |number| !numbers.contains(&number))?;
+        self.finish(spool, &numbers, RecordingBuffer::take_all)?;
 
         for (wanted, sources) in &update.recordings {
             let number = wanted.number;
@@ -384,7 +390,7 @@ impl Recorders {
 
     /// Writes the rest of a recorder's audio and removes it. `cause` is the error that ends it.
     fn close(&self, spool: &Spool, recorder: &mut Recorder, cause: Result<(), String>) {
-        let finished = recorder.finish(spool, |_| true);
+        let finished = recorder.finish(spool, &[], RecordingBuffer::take_unfinished);
         match cause.and(finished) {
             Ok(()) => recorder.app.recorder_succeeded(recorder.opened_at),
             Err(error) => {
