@@ -458,6 +458,29 @@ async def voicemail(site):
     assert notes_in(samples) == {CALLER} and not seconds_of(samples, NOTICE)
 
 
+async def phone_hold(site):
+    """A caller whom a phone has put on hold gets that phone's music, or else silence."""
+    centre = await Centre().open(site)
+    desk = await centre.studio.phone((HERE, 5070), hz=AGENT)
+    dial = {"dial": {"to": f"sip:desk@{HERE}:5070", "join": "caller"}}
+    caller = await centre.call(CALLER, dial)
+    agent = await desk.call_for("desk")
+    await receives(caller, AGENT)
+
+    agent.hz = HOLD
+    await agent.does("INVITE", "sendonly")
+    least = len(caller.packets) + 300
+    await until("more than 5 s have passed", lambda: len(caller.packets) > least)
+    await receives(caller, HOLD)
+    async with agent.mouth:
+        await receives(caller)
+
+    agent.hz = AGENT
+    await agent.does("INVITE", "sendrecv")
+    await all_receive(each_other(caller, agent))
+    await caller.end()
+
+
 async def upgrade(site):
     """A recorded room and a bot's call continue while each node of the last release is replaced.
     Their recordings stay in the engine's directory, and the next one is spooled."""
@@ -505,6 +528,7 @@ SCENES = {
     "audio-coaching": coaching,
     "audio-dialling": dialling,
     "audio-bot-pauses": bot_pauses,
+    "audio-phone-hold": phone_hold,
     "audio-voicemail": voicemail,
     "audio-upgrade": upgrade,
 }

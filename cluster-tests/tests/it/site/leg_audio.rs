@@ -8,6 +8,7 @@ scenarios! {
     "audio-dialling" => room_gets_early_media_sends_digits_and_cancels_ringing_legs,
     "audio-bot-pauses" => bot_has_no_delay_after_a_hold_and_repeats_unheard_audio,
     "audio-voicemail" => recorded_caller_keeps_getting_rtp,
+    "audio-phone-hold" => held_caller_gets_the_music_of_the_phone_or_silence,
     "recording-bridge" => recorded_bridge_is_one_file_after_node_and_engine_failures,
     "recording-bot-and-room" => recordings_of_a_bot_and_a_room_survive_an_unplugged_host,
     "recording-changes" => recording_loses_nothing_while_the_call_is_connected_elsewhere,

@@ -73,8 +73,8 @@ impl Legs<'_> {
             return;
         };
 
-        let party = &self.parties[party_id];
-        let is_bridged = !party.is_line_occupied() && !self.parties[partner].is_line_occupied();
+        let (party, other) = (&self.parties[party_id], &self.parties[partner]);
+        let is_bridged = !party.leaves_bridge_to(other) && !other.leaves_bridge_to(party);
         if is_bridged
             && !party.blocks_digits()
             && self.leg(partner).is_some_and(needs_info)

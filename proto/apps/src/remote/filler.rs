@@ -120,7 +120,7 @@ fn is_audible_to(partner: &Party, party: &Party) -> bool {
     partner.is_up() && !partner.sdp.has_put_on_hold && !waits_for_prompt
 }
 
-/// Returns whether the party's endpoint expects RTP, and no source sends it any.
+/// Returns whether the party's endpoint expects RTP, and no source is certain to send it any.
 fn receives_nothing(legs: &Legs<'_>, party_id: PartyId) -> bool {
     let party = &legs.parties[party_id];
     if !legs.settings.media || !party.is_up() || party.sdp.has_put_on_hold {
@@ -132,7 +132,7 @@ fn receives_nothing(legs: &Legs<'_>, party_id: PartyId) -> bool {
 
     let sends = |other: &Party| {
         let has_prompt = other.has_prompt() && other.is_line_occupied();
-        (other.is_up() || other.has_early_media()) && !has_prompt
+        (other.is_up() || other.has_early_media()) && !has_prompt && !other.sdp.has_put_on_hold
     };
     let partners = legs.parties.paired_with(party_id);
     !partners

@@ -317,10 +317,10 @@ impl MediaControl<'_> {
         let mut taken = BTreeSet::new();
         let parties = &*self.legs.parties;
         let lines = &self.engine.actual.lines;
-        let can_be_bridged = |party: &Party| {
+        let can_be_bridged = |party: &Party, partner: &Party| {
             let has_audio =
                 party.is_up() || party.has_early_media() || party.early_answer.is_some();
-            let is_busy = party.is_line_occupied()
+            let is_busy = party.leaves_bridge_to(partner)
                 || party.two_way_stream().is_some()
                 || sends_converted_digit(party);
             has_audio && !is_busy && lines.contains(&party.line)
@@ -335,7 +335,8 @@ impl MediaControl<'_> {
             };
             // While this party is being dialled, its partner does not refer back to it yet.
             let is_other_available = other.partner.is_none_or(|partner| partner == party.number);
-            if !is_other_available || !can_be_bridged(party) || !can_be_bridged(other) {
+            if !is_other_available || !can_be_bridged(party, other) || !can_be_bridged(other, party)
+            {
                 continue;
             }
 

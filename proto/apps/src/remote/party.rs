@@ -16,7 +16,7 @@ use super::settings::{Settings, TargetAuthor};
 use super::speech_input::{Progress, RepeatablePrompts, SpeechInput, SpeechListener};
 use crate::common::{Body, Fields, Ms};
 use crate::media::codecs::Codecs;
-use crate::media::commands::{LineId, MediaProfile};
+use crate::media::commands::{LineId, MediaProfile, SILENCE};
 use crate::media::conference::Ringing;
 use crate::media::ivr::{DigitCollector, Playback};
 use crate::media::speech::SpeechOptions;
@@ -301,6 +301,15 @@ impl Party {
         let bridge_must_wait =
             self.prompt_delays_join || self.is_hangup_pending || self.replaced_music.is_some();
         !is_first_prompt_loading || bridge_must_wait
+    }
+
+    /// Returns whether its playback ends its bridge to `partner`. Silence does not do so while the
+    /// partner has put the call on hold, because it gives way to any music that the partner sends.
+    pub(super) fn leaves_bridge_to(&self, partner: &Self) -> bool {
+        let is_silence = |playing: &Playback| !playing.is_prompt() && playing.name() == SILENCE;
+        let may_get_music =
+            partner.sdp.has_put_on_hold && self.playing.as_ref().is_some_and(is_silence);
+        self.is_line_occupied() && !may_get_music
     }
 
     /// Returns the playback for the engine to play. That is `playing`, unless its prompt is still

@@ -10,19 +10,23 @@ use std::time::{Duration, Instant};
 
 use callring_proto::app::inactivity::MediaEndpoint;
 use callring_proto::base::ids::CallId;
-use callring_runtime::quality::{QualityLedger, ReceiverReports, Sample, SequenceState};
+use callring_runtime::quality::{
+    AudioChange, QualityLedger, ReceiverReports, Sample, SequenceState,
+};
 use callring_runtime::util::locked;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::dtmf::UA_TAG;
-use super::{Engine, EngineId, Engines};
+use super::{Engine, EngineId, Engines, MediaError};
 
 /// The longest time for which a sample delays the deletion of an endpoint.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// The longest usual interval of RTCP. The engine lists only some reports of a long call, so the
 /// latest of those may be older than the latest that it has counted.
 const REPORT_LAG_MAX_S: u64 = 7;
+/// The longest pause of a source that counts as sending.
+const PAUSE_MAX_S: u64 = 2;
 /// The cumulative loss has 24 bits with a sign. Duplicated packets make it negative.
 const CUMULATIVE_LOSS_SIGN: u64 = 1 << 23;
 const DEFAULT_PACKET_TIME: Duration = Duration::from_millis(20);
@@ -46,8 +50,7 @@ pub(crate) fn endpoint_of(tag: &str) -> Option<MediaEndpoint> {
 /// Reads the response to a query.
 fn read_samples(engine: EngineId, response: &Value) -> Vec<Sample> {
     let tags = response["tags"].as_object().into_iter().flatten();
-    let medias = tags.clone().flat_map(|(_, state)| list(&state["medias"]));
-    let now_s = medias.map(last_packet_s).max().unwrap_or(0);
+    let now_s = latest_packet_s(response);
 
     tags.filter_map(|(tag, state)| {
         let stream = format!(
@@ -72,6 +75,13 @@ fn last_packet_s(media: &Value) -> u64 {
     let streams = list(&media["streams"]).iter();
     let times = streams.filter_map(|stream| stream["last packet"].as_u64());
     times.max().unwrap_or(0)
+}
+
+/// Returns the engine's time of the call's latest packet. A response does not have its clock.
+fn latest_packet_s(response: &Value) -> u64 {
+    let tags = response["tags"].as_object().into_iter().flatten();
+    let medias = tags.flat_map(|(_, state)| list(&state["medias"]));
+    medias.map(last_packet_s).max().unwrap_or(0)
 }
 
 /// Returns `None` for an endpoint that has not sent its SDP. `times_s` reaches from the creation of
@@ -159,6 +169,22 @@ impl Engine {
         if let Some(ledger) = self.quality.get() {
             ledger.add(key, read_samples(self.id(), response), Instant::now());
         }
+    }
+
+    /// Reports a change of the call's audio for its quality.
+    pub(crate) fn on_audio_change(&self, key: CallId, change: AudioChange) {
+        if let Some(ledger) = self.quality.get() {
+            ledger.on_change(key, change);
+        }
+    }
+
+    /// Queries whether RTP from this tag is among the call's latest packets.
+    pub(crate) async fn is_sending(&self, key: CallId, tag: &str) -> Result<bool, MediaError> {
+        let query = json!({"command": "query"});
+        let response = self.request_uncached(key, query).await?;
+        let rtp = &response["tags"][tag]["medias"][0]["streams"][0];
+        let last_s = rtp["last packet"].as_u64().unwrap_or(0);
+        Ok(last_s + PAUSE_MAX_S >= latest_packet_s(&response))
     }
 
     /// Queries the counters of a call that this member has on the engine. After a failure, the

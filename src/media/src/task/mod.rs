@@ -23,8 +23,10 @@ use callring_apps::media_commands::{
     MediaStep, SAY_PREFIX, SILENCE, SpooledRecording, StepOptions, StepResult, StreamReport,
 };
 use callring_apps::speech::TRANSCRIBE;
+use callring_proto::app::inactivity::MediaEndpoint;
 use callring_proto::app::{BoxError, TaskRun};
 use callring_proto::io::CallEvent;
+use callring_runtime::quality::AudioChange;
 use callring_runtime::tasks::Tasks;
 use callring_runtime::util::DirectoryThreads;
 use callring_webhooks::{RemoteApp, RemoteApps};
@@ -35,7 +37,7 @@ use crate::engine::sdp::EndpointSdp;
 use crate::engine::{Engine, EngineSession, Engines, MediaError, rollover};
 use crate::engine_files::pcap::RecordingFile;
 use crate::engine_files::silence::SilenceDetector;
-use crate::line::lines::{Lines, ua_tag};
+use crate::line::lines::{Lines, inner_tag, ua_tag};
 use crate::line::prompt_copy;
 use crate::prompt::loading::StepPrompt;
 use crate::prompt::player::{Playback, Player};
@@ -50,6 +52,8 @@ const OVERLAP_S: u32 = 2;
 /// The length of the prompt [`SILENCE`]. The engine is asked to play twice as much, so that RTP
 /// keeps flowing if a takeover delays the next prompt.
 const SILENCE_MS: u32 = 60_000;
+/// Its length on a bridged line, after which the partner may have begun or ended its own music.
+const BRIDGED_SILENCE_MS: u32 = 5_000;
 
 /// Runs the task [`MEDIA_STEP`].
 struct MediaRunner {
@@ -367,7 +371,29 @@ impl<'a> StepRun<'a> {
         }
 
         self.on_success(&result);
+        if let Some((engine, change)) = self.engine().zip(self.audio_change()) {
+            engine.on_audio_change(self.run.key, change);
+        }
         Ok(result)
+    }
+
+    /// Returns what a successful step means for the call's quality figures.
+    fn audio_change(&self) -> Option<AudioChange> {
+        use MediaEndpoint::Line;
+
+        match self.request.step {
+            MediaStep::Join(lower, higher) => Some(AudioChange::Bridged([lower, higher].map(Line))),
+            MediaStep::Part(lower, higher) => {
+                Some(AudioChange::Separated([lower, higher].map(Line)))
+            }
+            MediaStep::Answer(line, _) | MediaStep::Accept(line, _) => {
+                let state = self.memo.table.lines.get(&line)?;
+                let is_withheld = state.partner.is_some() && !state.mode?.listens;
+                is_withheld.then_some(AudioChange::Withheld(Line(line)))
+            }
+            MediaStep::Drop(line) => Some(AudioChange::Removed(Line(line))),
+            _ => None,
+        }
     }
 
     /// Updates the parts of the memo that follow from a successful step.
@@ -418,15 +444,33 @@ impl<'a> StepRun<'a> {
 
     /// Lets the engine repeat one second of silence. That fits into one command and takes little of
     /// the engine's memory.
+    ///
+    /// A line is still bridged if its partner has put the call on hold. Nothing is played while
+    /// that partner sends its own music.
     async fn play_silence(&mut self, line: LineId) -> Result<StepResult, MediaError> {
         self.memo.segmented_lines.remove(&line);
+        let state = self.memo.table.lines.get(&line);
+        let is_bridged = state.is_some_and(|state| state.partner.is_some());
+        let length_ms = if is_bridged {
+            BRIDGED_SILENCE_MS
+        } else {
+            SILENCE_MS
+        };
+        if is_bridged
+            && let Some(engine) = self.engine()
+            && engine.is_sending(self.run.key, &inner_tag(line)).await?
+        {
+            self.lines()?.stop(line).await?;
+            return Ok(StepResult::Plays(length_ms));
+        }
+
         // Silence is not copied into a recording.
         self.lines()?.set_prompt_copy(line, false).await?;
 
         let player = self.player(line, SILENCE)?;
         let audio = AudioFile::silence(1_000);
         player.start_loop(audio, 2 * SILENCE_MS).await?;
-        Ok(StepResult::Plays(SILENCE_MS))
+        Ok(StepResult::Plays(length_ms))
     }
 
     /// Plays a loaded prompt to the line's UA, and a copy for the recording if that is requested.

@@ -1,6 +1,6 @@
 //! Keeps the samples of a node's calls until their CDRs and events have been delivered.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
@@ -16,6 +16,8 @@ use crate::util::locked;
 
 /// The streams, and the names of legs, that are kept for one call. Further ones are ignored.
 const STREAMS_MAX: usize = 64;
+/// The changes that are kept for one call. Further ones are ignored.
+const CHANGES_MAX: usize = 1_024;
 /// The ended calls that are kept for the retries of their CDRs. The oldest makes room.
 const ENDED_MAX: usize = 10_000;
 /// A call is dropped after this time without a sample, as when it has another owner.
@@ -51,7 +53,24 @@ struct Call {
     streams: Vec<StreamTally>,
     /// The name and the peer of each leg of an application.
     names: BTreeMap<MediaEndpoint, (String, Option<String>)>,
+    /// The pairs of endpoints whose bridge has ended.
+    separated: BTreeSet<[MediaEndpoint; 2]>,
+    /// The endpoints from which some of a partner's packets were withheld. They report the gap in
+    /// the sequence numbers as loss, so only their earlier reports count.
+    interrupted: BTreeSet<MediaEndpoint>,
+    /// The endpoints that have left. An engine may list them until the call's end.
+    removed: BTreeSet<MediaEndpoint>,
     updated_at: Instant,
+}
+
+/// A change of a call's audio that its counters do not show.
+#[derive(Clone, Copy, Debug)]
+pub enum AudioChange {
+    Bridged([MediaEndpoint; 2]),
+    Separated([MediaEndpoint; 2]),
+    /// The endpoint stays bridged, but is sent nothing, because it has put the call on hold.
+    Withheld(MediaEndpoint),
+    Removed(MediaEndpoint),
 }
 
 /// What a report needs to know of a call's signalling.
@@ -102,6 +121,9 @@ impl State {
         let call = self.calls.entry(key).or_insert_with(|| Call {
             streams: Vec::new(),
             names: BTreeMap::new(),
+            separated: BTreeSet::new(),
+            interrupted: BTreeSet::new(),
+            removed: BTreeSet::new(),
             updated_at: now,
         });
         call.updated_at = now;
@@ -132,13 +154,21 @@ impl QualityLedger {
     }
 
     /// Adds the samples of one query, which was answered at `now`.
-    pub fn add(&self, key: CallId, samples: Vec<Sample>, now: Instant) {
+    pub fn add(&self, key: CallId, mut samples: Vec<Sample>, now: Instant) {
         if samples.is_empty() {
             return;
         }
 
         let mut state = locked(&self.0.state);
-        let streams = &mut state.call(key, now).streams;
+        let call = state.call(key, now);
+        samples.retain(|sample| !call.removed.contains(&sample.endpoint));
+        for sample in &mut samples {
+            if call.interrupted.contains(&sample.endpoint) {
+                sample.reports = None;
+            }
+        }
+
+        let streams = &mut call.streams;
         let index_of = |streams: &[StreamTally], sample: &Sample| {
             let mut known = streams.iter();
             known.position(|known| known.latest.stream == sample.stream)
@@ -156,6 +186,25 @@ impl QualityLedger {
             if let Some(index) = index_of(streams, &sample) {
                 streams[index].update(sample, first_audio, now);
             }
+        }
+    }
+
+    /// Takes a change into account in the call's later samples.
+    pub fn on_change(&self, key: CallId, change: AudioChange) {
+        let mut state = locked(&self.0.state);
+        let call = state.call(key, Instant::now());
+        if call.separated.len() + call.interrupted.len() + call.removed.len() >= CHANGES_MAX {
+            return;
+        }
+
+        match change {
+            AudioChange::Bridged(pair) if call.separated.contains(&pair) => {
+                call.interrupted.extend(pair);
+            }
+            AudioChange::Bridged(_) => {}
+            AudioChange::Separated(pair) => _ = call.separated.insert(pair),
+            AudioChange::Withheld(endpoint) => _ = call.interrupted.insert(endpoint),
+            AudioChange::Removed(endpoint) => _ = call.removed.insert(endpoint),
         }
     }
 
@@ -357,6 +406,45 @@ mod tests {
         sample(&ledger, "old", [stopping, HEALTHY], &[1, 10, 33]);
         let legs = ledger.report(KEY, FACTS);
         assert_eq!(LegQuality::lowest_mos(&legs), Some(Tenths(10)));
+    }
+
+    /// Returns the problems of a call with these changes between its second and third sample.
+    fn problems_after(changes: &[AudioChange], pair: [Endpoint; 2]) -> Vec<String> {
+        let ledger = QualityLedger::default();
+        sample(&ledger, "old", pair, &[1, 10]);
+        for change in changes {
+            ledger.on_change(KEY, *change);
+        }
+        sample(&ledger, "old", pair, &[40]);
+        let legs = ledger.report(KEY, FACTS).into_iter();
+        legs.flat_map(|leg| leg.problems).collect()
+    }
+
+    #[test]
+    fn endpoint_that_has_left_has_no_one_way_audio() {
+        let leaving = Endpoint {
+            lost: |second| 50 * second.saturating_sub(10),
+            ..HEALTHY
+        };
+        let removed = AudioChange::Removed(MediaEndpoint::Callee);
+        assert_eq!(problems_after(&[], [HEALTHY, leaving]).len(), 1);
+        assert!(problems_after(&[removed], [HEALTHY, leaving]).is_empty());
+    }
+
+    #[test]
+    fn packets_that_were_withheld_on_hold_are_not_loss() {
+        use AudioChange::{Bridged, Separated, Withheld};
+
+        let held = Endpoint {
+            reports: Some(|second| 25 * second.saturating_sub(10)),
+            ..HEALTHY
+        };
+        let pair = [MediaEndpoint::Caller, MediaEndpoint::Callee];
+        let former = [MediaEndpoint::Line(7), MediaEndpoint::Callee];
+        let count = |changes: &[AudioChange]| problems_after(changes, [HEALTHY, held]).len();
+        assert_eq!(count(&[Separated(pair), Bridged(pair)]), 0);
+        assert_eq!(count(&[Withheld(MediaEndpoint::Callee)]), 0);
+        assert_eq!(count(&[Separated(former), Bridged(pair)]), 1);
     }
 
     #[test]

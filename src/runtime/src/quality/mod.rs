@@ -10,7 +10,7 @@ mod report;
 mod sample;
 mod score;
 
-pub use self::ledger::{CallFacts, QualityLedger};
+pub use self::ledger::{AudioChange, CallFacts, QualityLedger};
 pub use self::peers::{PeerLoss, PeerQuality};
 pub use self::report::{DirectionQuality, LOSSY, LegQuality, Tenths};
 pub use self::sample::{ReceiverReports, Sample, SequenceState};

@@ -188,6 +188,19 @@ fn hold_defers_prompts_and_plays_music_to_the_partner() {
 }
 
 #[test]
+fn hold_without_music_gives_the_partner_silence_and_keeps_the_bridge() {
+    let mut app = talking(settings(true));
+    app.shard
+        .callee("INVITE", 1, &format!("{ANSWER}a=sendonly\r\n"));
+    assert_eq!(app.steps(), "Answer(3)");
+    app.shard.callee("ACK", 1, "");
+    app.pass(6);
+    assert_eq!(app.steps(), "Play(1, tone:silence:60)");
+    app.shard.callee("INVITE", 2, ANSWER);
+    assert_eq!(app.steps(), "Answer(3) Stop(1)");
+}
+
+#[test]
 fn blind_transfer_obeys_dial_to_and_rejoins_on_failure() {
     let refer = |user| format!("Refer-To: <sip:{user}@{OTHER}>\r\nContent-Length: 0\r\n\r\n");
     let unbounded = talking(settings(true))
