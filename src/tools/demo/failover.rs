@@ -12,7 +12,8 @@ use callring_proto::sip::Method;
 
 use super::DemoArgs;
 use super::steps::{
-    self, BatchResult, TIMEOUT, count_names, list, wait_for_batch, wait_for_window,
+    self, BatchResult, DIALOG_WINDOW, SETUP_WINDOW, TIMEOUT, count_names, list, wait_for_batch,
+    wait_for_window,
 };
 use super::timeline::{self, CallHistory, RequestTimes};
 use crate::admin::api::Call as ListedCall;
@@ -91,7 +92,7 @@ fn set_up(
     let start = Instant::now();
     let mut invites = Vec::new();
     for count in 1..=args.calls {
-        wait_for_window(phone, &invites);
+        wait_for_window(phone, &invites, SETUP_WINDOW);
         printer.progress(&format!("call {count} of {}", args.calls));
         let (_, invite) = phone.invite(first_node.sip(), AckRule::Same);
         invites.push(invite);
@@ -235,7 +236,7 @@ fn continue_calls(
     let send_all = |label: &'static str, method: Method, demo_calls: &[&mut DemoCall]| {
         let mut requests = Vec::new();
         for demo_call in demo_calls {
-            wait_for_window(phone, &requests);
+            wait_for_window(phone, &requests, DIALOG_WINDOW);
             printer.progress(&format!(
                 "{method} {} of {}",
                 requests.len() + 1,

@@ -17,7 +17,8 @@ use callring_runtime::pki;
 use super::DemoArgs;
 use super::registered_ua::{DOMAIN, PlacedCall, RegisteredUa, UaRegistration, htdigest_line};
 use super::steps::{
-    self, BatchResult, TIMEOUT, count_names, list, summarise, wait_for_batch, wait_for_window,
+    self, BatchResult, DIALOG_WINDOW, SETUP_WINDOW, TIMEOUT, count_names, list, summarise,
+    wait_for_batch, wait_for_window,
 };
 use crate::tools::ToolError;
 use crate::tools::cluster::Cluster;
@@ -121,7 +122,7 @@ fn register(
     for user in users {
         let count = phones.len();
         printer.progress(&format!("phone {} of {total}", count + 1));
-        wait_for_window(&udp_agent, &requests);
+        wait_for_window(&udp_agent, &requests, SETUP_WINDOW);
 
         let uses_udp = count >= over_tcp;
         let registration = UaRegistration::begin(
@@ -200,7 +201,8 @@ fn call(
     let mut requests: Vec<TransactionNo> = Vec::new();
     for (count, phone) in phones.iter_mut().enumerate() {
         // The calls to phones over TCP stay pending, so they do not count as outstanding requests.
-        wait_for_window(caller, requests.get(over_tcp..).unwrap_or_default());
+        let outstanding = requests.get(over_tcp..).unwrap_or_default();
+        wait_for_window(caller, outstanding, SETUP_WINDOW);
         printer.progress(&format!("call {} of {total}", count + 1));
         let node = live_nodes[count % live_nodes.len()];
         let to = cluster.node(node).sip();
@@ -326,7 +328,7 @@ fn hang_up(
     let mut byes = Vec::new();
     for called in phones.iter_mut().filter_map(|phone| phone.called.as_mut()) {
         if caller.call(called.call).was_answered() {
-            wait_for_window(caller, &byes);
+            wait_for_window(caller, &byes, DIALOG_WINDOW);
             printer.progress(&format!("BYE {}", byes.len() + 1));
             let to = cluster.node(called.node).sip();
             let bye = caller.request(called.call, Method::Bye, to);

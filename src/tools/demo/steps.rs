@@ -12,8 +12,11 @@ use crate::tools::percentiles::{Latencies, ms};
 use crate::tools::phone::{CallState, ClientTransaction, Phone, TransactionNo};
 use crate::tools::process::NodeProcess;
 
-/// The maximum number of outstanding requests.
-const WINDOW: usize = 64;
+/// The maximum number of outstanding requests in dialogs.
+pub(super) const DIALOG_WINDOW: usize = 64;
+/// The same for new calls and registrations, which a node sheds once they have waited for 250 ms.
+/// An unoptimised build on a slow machine must serve this many in that time.
+pub(super) const SETUP_WINDOW: usize = 8;
 /// How long any step may take before it counts as failed.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(35);
 
@@ -82,11 +85,11 @@ pub(super) fn pause(
     printer.wait((!seconds.is_zero()).then_some(seconds));
 }
 
-/// Waits until fewer than [`WINDOW`] of these requests are outstanding.
-pub(super) fn wait_for_window(phone: &Phone, requests: &[TransactionNo]) {
+/// Waits until fewer than `window` of these requests are outstanding.
+pub(super) fn wait_for_window(phone: &Phone, requests: &[TransactionNo], window: usize) {
     let oldest = requests
         .len()
-        .checked_sub(WINDOW)
+        .checked_sub(window)
         .map(|index| requests[index]);
     if let Some(oldest) = oldest {
         let _ = phone.wait(TIMEOUT, |agent| {
