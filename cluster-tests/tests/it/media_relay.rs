@@ -14,7 +14,7 @@ use callring::tools::phone::{AckRule, End};
 use callring::tools::rtp_ua::Caller;
 use callring::tools::rtpengine::Engine;
 use callring::tools::tones::{AudioClass, NOTES};
-use callring_observer::Check;
+use callring_observer::{Check, Exemption};
 use callring_proto::sip::Method;
 use cluster_tests::binary;
 use cluster_tests::test_cluster::{B2BUA, NodeSpec, TestCluster};
@@ -90,9 +90,12 @@ fn relayed_call_survives_rtpengine_and_owner_failure() {
     let (call, _) = phone.invite(other, AckRule::Same);
     assert_eq!(phone.wait_end(call, TIMEOUT), Some(End::Refused(503)));
 
-    // Only the call without an engine has failed.
+    // Only the call without an engine has failed. If it got 100 Trying first, the observer blames
+    // the killed node and excuses it.
     let report = cluster.observe(&phone.capture());
-    let failed = Vec::from_iter(report.counts());
+    let mut failed = Vec::from_iter(report.counts());
+    let excused = report.exemptions.get(&Exemption::OwnerFailedBeforeAnswer);
+    failed.extend(excused.map(|count| (Check::SetupFailed, *count)));
     assert_eq!(failed, [(Check::SetupFailed, 1)], "{report}");
     cluster.finish();
 }
