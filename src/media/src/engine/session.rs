@@ -28,6 +28,16 @@ pub enum MediaError {
     Full(String),
 }
 
+impl MediaError {
+    /// Takes a refusal for success, and returns any other error.
+    pub(crate) fn ignore_refusal(self) -> Result<(), Self> {
+        match self {
+            Self::Refused(_) => Ok(()),
+            Self::Lost | Self::Full(_) => Err(self),
+        }
+    }
+}
+
 /// Sends the engine commands of one step.
 #[derive(Debug)]
 pub struct EngineSession<'a> {

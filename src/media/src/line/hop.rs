@@ -344,11 +344,9 @@ impl Hops {
         session: &mut EngineSession<'_>,
     ) -> Result<(), MediaError> {
         for hop in std::mem::take(&mut self.retired) {
-            match hop.delete(session).await {
-                // A previous owner may have deleted it under other cookies.
-                Ok(()) | Err(MediaError::Refused(_)) => {}
-                Err(error) => return Err(error),
-            }
+            // A previous owner may have deleted it under other cookies.
+            let deleted = hop.delete(session).await;
+            deleted.or_else(MediaError::ignore_refusal)?;
         }
         Ok(())
     }

@@ -49,15 +49,6 @@ fn uses_default_payload_type(sdp: &EndpointSdp) -> bool {
     sdp.payload_types.contains(&DEFAULT_PAYLOAD_TYPE)
 }
 
-/// A recorder's tap that the engine refuses does not fail the step. It is left to
-/// [`Lines::set_tap_plan`], which fails only the recording.
-fn ignore_refused_tap(result: Result<(), MediaError>) -> Result<(), MediaError> {
-    match result {
-        Err(MediaError::Refused(_)) => Ok(()),
-        result => result,
-    }
-}
-
 /// Operates on a call's lines during one step.
 pub(crate) struct Lines<'a> {
     pub(crate) session: EngineSession<'a>,
@@ -334,7 +325,9 @@ impl Lines<'_> {
         let hops = &mut self.table.hops;
         let update = hops.update(&mut self.session, law, lines, wanted).await?;
         if update == HopUpdate::Changed {
-            ignore_refused_tap(recorder_taps::add_missing(&mut self.session, self.table).await)?;
+            // A refused tap is left to `set_tap_plan`, which fails only the recording.
+            let added = recorder_taps::add_missing(&mut self.session, self.table).await;
+            added.or_else(MediaError::ignore_refusal)?;
         }
         Ok(update)
     }
@@ -776,7 +769,9 @@ impl Lines<'_> {
 
         copy.is_playing = is_copied;
         self.table.prompt_copies.insert(line, copy);
-        ignore_refused_tap(recorder_taps::update(&mut self.session, self.table).await)
+        // A refused tap is left to `set_tap_plan`, which fails only the recording.
+        let updated = recorder_taps::update(&mut self.session, self.table).await;
+        updated.or_else(MediaError::ignore_refusal)
     }
 
     /// Deletes the line from the engine, with its hops and its copy of prompts.

@@ -151,11 +151,9 @@ async fn delete(
             source_tag: &tap.source_tag,
             tag: &tap.tag,
         };
-        match subscription.delete(session).await {
-            // A previous owner may have deleted it under other cookies.
-            Ok(()) | Err(MediaError::Refused(_)) => {}
-            Err(error) => return Err(error),
-        }
+        // A previous owner may have deleted it under other cookies.
+        let deleted = subscription.delete(session).await;
+        deleted.or_else(MediaError::ignore_refusal)?;
     }
     Ok(())
 }
