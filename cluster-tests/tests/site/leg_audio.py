@@ -255,9 +255,11 @@ async def listeners(site):
 
     await caller.end()
     assert [len(listener.messages("start")) for listener in (bot, inbound, both)] == [1, 1, 1]
-    # The room's bot is recorded once, at its own level.
+    # The room's bot is recorded once, so a frame has at most two tones of 6,000. Each source is
+    # placed by its first packet's arrival, and can overlap the next at each of the four changes.
     ((_, samples),) = await centre.uploads(1)
-    assert max(samples) < 15_000, max(samples)
+    loud = [at for at in range(0, len(samples), 160) if max(samples[at : at + 160]) > 15_000]
+    assert len(loud) <= 4 * 3, loud
     await no_streams(site)
     await studio.empty()
 
