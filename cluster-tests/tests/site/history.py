@@ -17,7 +17,6 @@ from traces import says
 # Gives each node a state directory. Its configuration file is the third argument.
 WITH_STATE = ["sh", "-c", 'CALLRING_STATE="${3%.toml}.state" exec "$0" "$@"']
 CARRIER = "10.9.0.30"
-ADMIN = "http://127.0.0.1:8060"
 
 
 async def relaying_site(site, roles=("member",) * 2):
@@ -53,8 +52,7 @@ def cdrs():
 
 
 def get(node, path):
-    fetch = f"import urllib.request as u; print(u.urlopen('{ADMIN}{path}').read().decode())"
-    return json.loads(run(f'{" ".join(node.on_host)} env no_proxy=* python3 -c "{fetch}"'))
+    return json.loads(node.admin_get(path))
 
 
 def status(node):

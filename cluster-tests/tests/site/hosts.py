@@ -111,9 +111,14 @@ class Node:
         """Those of `callring calls` or `members`; None if it does not tell."""
         return json.loads(await self.command(what, "--json") or "null")
 
+    def admin_get(self, path, flags="--fail"):
+        """Returns curl's output for a page of the admin interface. The scenario's phones and
+        applications stand still meanwhile, so the client must start quickly."""
+        url = f"http://127.0.0.1:8060{path}"
+        return run(f"{' '.join(self.on_host)} curl -sS --noproxy '*' '{url}' {flags}")
+
     def metric(self, name):
-        fetch = "import urllib.request as u; print(u.urlopen('http://127.0.0.1:8060/metrics').read().decode())"
-        text = run(f'{" ".join(self.on_host)} env no_proxy=127.0.0.1 python3 -c "{fetch}"')
+        text = self.admin_get("/metrics")
         return sum(map(float, re.findall(rf"(?m)^callring_{name}(?:{{.*}})? (\S+)$", text)))
 
     def kilobytes(self):

@@ -16,15 +16,6 @@ from hosts import HERE, certificate, run, secret, spawn, until, written
 
 DISK = 'disk = "NODE.store"\nack = "disk"'
 PEER = f'[[peer]]\nname = "all"\nsources = ["{HERE}"]'
-HTTP_STATUS = """
-import http.client, sys
-try:
-    connection = http.client.HTTPConnection("127.0.0.1", 8060, timeout=30)
-    connection.request("GET", sys.argv[1])
-    print(connection.getresponse().status)
-except OSError:
-    print(0)
-"""
 
 
 class Cluster(dark.Night):
@@ -43,7 +34,8 @@ class Cluster(dark.Night):
 
 
 def http_status(node, path):
-    return int(subprocess.check_output([*node.on_host, "python3", "-c", HTTP_STATUS, path]))
+    """Returns 0 if there is no response."""
+    return int(node.admin_get(path, "--max-time 30 -o /dev/null -w '%{http_code}' || true"))
 
 
 def output(node, *words):

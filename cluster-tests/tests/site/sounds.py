@@ -136,7 +136,7 @@ async def moves(site):
     await until("the sweep", lambda: first.calls() == [foreign])
     first.ask("delete", call_id=foreign, delete_delay=0)
     assert " up " in await site.nodes[2].command("media", "undrain", f"{first.name}:2223")
-    assert site.nodes[0].metric("media_draining") == 0
+    await until("no engine drains", lambda: site.nodes[0].metric("media_draining") == 0)
     second.kill()
     await moved(3, first)
     # The engine returns under its name at another address.
